@@ -1,5 +1,6 @@
 //! Records when each account was last used: by a login, by a session with or without presence, or by an
-//! application. A purge uses this record to choose the accounts to delete. Contacts see only `last_activity`.
+//! application. A purge, which deletes unused accounts, relies on this record. Contacts are never shown this
+//! record, only the account's `last_activity`.
 //!
 //! A node notes each use in its memory. It stores the use at once only if the stored time is old, so a busy
 //! account costs a few writes a day. A purge asks all nodes for the uses that are not stored yet.
@@ -29,7 +30,8 @@ use crate::sessions::SessionRegistry;
 /// A time at which the account was used. All times here are milliseconds since 1970.
 pub(super) const USES: OwnerTable<(), u64> = OwnerTable::of_accounts(96, "last uses");
 
-/// The time since which all nodes record uses. It is left out of backups, because a backup lacks later uses.
+/// The time since which all nodes record uses. Backups leave this row out: a restored backup lacks the uses
+/// that came after it, so its record must not count as complete.
 pub(super) const RECORDED_SINCE: GlobalTable<(), u64> =
     GlobalTable::global(139, "start of the record of uses").with_backup(BackupPolicy::Excluded);
 
@@ -44,19 +46,19 @@ const UNSTORED: Service<String, (u64, u64)> =
 const PRECISION_MILLIS: u64 = 6 * 3_600_000;
 /// Interval between checks for new uses.
 const TICK: Duration = Duration::from_secs(1);
-/// How long a node runs before it writes [`RECORDED_SINCE`]. A node that has not met the others yet might
-/// otherwise overwrite their earlier time.
+/// How long a node runs before it writes [`RECORDED_SINCE`]. A node that has not met the other nodes yet
+/// might otherwise overwrite an earlier time that one of them has written.
 const SETTLING_TIME: Duration = Duration::from_secs(600);
 /// If more uses than this are in memory, each new use is stored at once.
 const UNSTORED_MAX: usize = 100_000;
-/// Number of uses that are stored at the same time.
+/// Maximum number of uses that are written to the store in parallel.
 const PARALLEL_MAX: usize = 32;
 
 /// The record of uses.
 #[derive(Debug)]
 pub struct AccountUses {
     durable: Arc<DurableTables>,
-    /// The last use of accounts at this node, until the store has it.
+    /// For each account, the time of its last use at this node. An entry is removed once it is stored.
     unstored: DashMap<String, u64>,
     /// The accounts in `unstored` that were used since the last tick.
     fresh: DashSet<String>,
@@ -65,7 +67,7 @@ pub struct AccountUses {
 }
 
 impl AccountUses {
-    /// Creates the record, and begins to answer other nodes. [`Self::run`] must follow.
+    /// Creates the record, and begins to answer other nodes. The caller must then start [`Self::run`].
     pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
         let started = Instant::now();
         let uses =
@@ -84,7 +86,8 @@ impl AccountUses {
         }
     }
 
-    /// The last use that this node knows, in milliseconds since 1970. The account must be loaded.
+    /// Returns the time of the account's last use that this node knows of, in milliseconds since 1970. The
+    /// caller must have loaded the account's rows from the store.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -93,7 +96,7 @@ impl AccountUses {
         Ok(noted.max(self.stored(account)?))
     }
 
-    /// Since when the record is complete, in milliseconds since 1970.
+    /// Returns the time since which uses have been recorded, in milliseconds since 1970.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -131,7 +134,7 @@ impl AccountUses {
         Ok(last.max(stored).max(forgotten) < cutoff)
     }
 
-    /// Stores uses as long as the server runs.
+    /// Writes the noted uses to the store, in a loop that runs as long as the server.
     pub async fn run(self: Arc<Self>, accounts: Arc<AccountStore>, sessions: Arc<SessionRegistry>) {
         let mut swept = Instant::now();
         loop {
@@ -203,7 +206,7 @@ impl AccountUses {
         {
             return Ok(());
         }
-        // without this limit, a clock that is ahead would postpone all purges
+        // limit the time: if this node's clock is ahead, a start in the future would postpone all purges
         let time = self.time_of(self.started).min(self.durable.deletion_time_millis());
         self.durable.change([RECORDED_SINCE.put(&(), &time)]).await.map(drop)
     }
@@ -218,8 +221,8 @@ impl AccountUses {
         Ok(online.max(rows.get(&USES, &())?))
     }
 
-    /// The last stored use of the account, or its creation if that is later. The creation counts as a use
-    /// because an import brings only the last activity.
+    /// Returns the time of the account's last stored use, or of its creation if that is later. The creation
+    /// counts because an imported account has only its last activity, and might have been used since then.
     async fn stored_or_created(&self, account: &str) -> Result<u64, StoreError> {
         let incarnation = self.durable.load(account).await?.incarnation()?;
         let created = incarnation.map(|incarnation| incarnation.created_millis());

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::dedup::DedupId;
 use crate::session::{SessionNumber, SessionRef};
 
-/// Closes the sessions of a JID, and returns their number. The topic also carries the end of accounts
-/// (`router/accounts/removal/announcement`).
+/// Asks a node to close the sessions of a JID. The answer is the number of closed sessions. The removal of an
+/// account is announced with the same topic number (`router/accounts/removal/announcement`).
 pub const KICK: Service<String, u64> =
     Service::new(13, "end of sessions", Codec::TEXT, COUNT).deadline(ANSWER_TIME_MAX);
 
@@ -27,12 +27,11 @@ pub const KICK_WITH_REASON: Service<(String, String), u64> =
     Service::new(221, "end of sessions with a reason", Codec::POSTCARD, COUNT)
         .deadline(ANSWER_TIME_MAX);
 
-/// Sends an announcement to the sessions of a node, and returns their number.
+/// Asks a node to send an announcement to its sessions. The answer is the number of these sessions.
 pub const ANNOUNCE: Service<Announcement, u64> =
     Service::new(14, "announcements", Codec::POSTCARD, COUNT).deadline(ANSWER_TIME_MAX);
 
-/// Looks up the IP address and port of the client of each session. Sessions that have ended are
-/// left out.
+/// Looks up the IP address and port of the client of each session. Sessions that have ended are left out.
 pub const ADDRESSES: Service<Vec<SessionNumber>, Vec<(SessionNumber, SocketAddr)>> =
     Service::new(16, "addresses of sessions", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX);

@@ -1,4 +1,4 @@
-//! Passes the ids that archives give to a message back to the event that has reported the message.
+//! Lets the server event that reports a message wait for the ids that archives give to that message.
 
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::watch;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ArchiveIdSender(watch::Sender<Option<String>>);
 
-/// The id that a message is going to have in one archive.
+/// A handle with which an event waits for a message's id in one archive.
 #[derive(Debug, Clone)]
 pub struct AwaitedArchiveId(watch::Receiver<Option<String>>);
 
@@ -43,7 +43,7 @@ impl AwaitedArchiveIds {
         ArchiveIdSender(sender)
     }
 
-    /// The id in the archive of `account`, if the message goes there.
+    /// Returns the handle for the message's id in the archive of `account`, if the message goes there.
     pub fn of(&self, account: &str) -> Option<AwaitedArchiveId> {
         self.0.iter().find(|(owner, _)| owner.as_str() == account).map(|(_, id)| id.clone())
     }

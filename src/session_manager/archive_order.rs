@@ -1,5 +1,5 @@
-//! Restores the order of a session's messages after a fault. They then come from several places: other
-//! queues, returned envelopes and archives. Their archive ids (XEP-0359) tell the original order.
+//! Restores the order of a session's messages after a fault, when they arrive from other sessions' queues,
+//! from returned envelopes and from archives. Their archive ids (XEP-0359) show the original order.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -13,22 +13,22 @@ use crate::delay_stamp::stamp_micros;
 use crate::delivery_token::DeliveryToken;
 use crate::written_stanza::written_attribute;
 
-/// Maximum distance from the present (about 50 days) of the time at the start of an archive id. An id with a
-/// more distant time is taken to come from another server.
+/// Our archive ids begin with a time. If that time is further than this (about 50 days) from the present, the
+/// id is assumed to come from another server.
 const AGE_MICROS_MAX: u64 = 1 << 42;
 
-/// Where a round has found a message that a session has missed.
+/// Where a message that a session has missed was found, during a round of catching up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
-    /// In the queue of another session. That queue's order is valid for messages of all kinds.
+    /// In the queue of another session. The order of that queue is right even for unarchived messages.
     Queue,
-    /// In the later part of another session's queue, which can arrive before the earlier part. The value
-    /// orders several such parts: it is the bind stamp of the session for which the part was meant.
+    /// In the later part of another session's queue, which can arrive before the earlier part. Several such
+    /// parts are sorted by this value: the bind stamp of the session to which the part was addressed.
     BehindGap(u64),
     Archive,
 }
 
-/// The archive that has a message, and its time there.
+/// Reads a message's last `<stanza-id/>`. Returns the archive's JID, and the id's time in microseconds.
 pub(super) fn place_of(stanza: &[u8]) -> Option<(&[u8], u64)> {
     let content =
         stanza.strip_prefix(b"<message").filter(|it| !it.ends_with(b"</result></message>"))?;
@@ -65,8 +65,8 @@ pub(super) fn restore_missed(
         source_of(item).filter(|it| matches!(it, Source::BehindGap(_)))
     });
     let mut keys: Vec<(u64, usize, usize)> = Vec::with_capacity(items.len());
-    // A message from a queue must not be sorted behind the next message of that queue, so its time is capped.
-    // Its own time can be too late, because a `<delay/>` is added some time after the sending.
+    // Messages from a queue must keep their order, so each one's time is capped at that of the next one. A
+    // message's own time can be too late, because a `<delay/>` is added some time after the sending.
     let mut next_in_queue = u64::MAX - 1;
     for (place, (index, item)) in queue.into_iter().enumerate().rev() {
         let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);

@@ -93,8 +93,7 @@ const UNANSWERED_MAX: u8 = 128;
 
 #[derive(Debug, Default)]
 struct StanzaCounts {
-    /// How many stanzas were received. Stanzas are numbered from 1, so this is also the latest
-    /// stanza's sequence number.
+    /// How many stanzas were received. Stanzas are numbered from 1, so this is also the latest one's number.
     received: u64,
     /// All stanzas up to this number are safe.
     safe: u64,
@@ -109,8 +108,8 @@ struct StanzaCounts {
     unanswered_count: u8,
     /// All stanzas up to this number have had their effect on the session.
     processed: u64,
-    /// The numbers of the stanzas that stay out of the backup node's count, because only this node has their
-    /// effects so far.
+    /// The stanzas, by number, whose effects only this node has so far. The count that is sent to the backup
+    /// node stops before the first of them.
     held: BTreeSet<u64>,
     /// The count that the backup node has. `None` if the session has no backup node.
     mirrored: Option<u64>,
@@ -126,10 +125,10 @@ struct StanzaCounts {
 /// The first stanzas of a resumed client, which might repeat stanzas that the server has already handled.
 #[derive(Debug)]
 struct Resending {
-    /// The number of the last such stanza.
+    /// The number of the last stanza that might be a repetition.
     last: u64,
-    /// The random part of the id of the ping whose answer ends these stanzas. The client might also repeat
-    /// its answers to earlier pings, which must not count.
+    /// The random part of the id of the ping that follows `<resumed/>`. Only the answer with this id ends the
+    /// repetitions: the client might also repeat its answers to earlier pings.
     question: u64,
     /// Whether the ping has yet to be sent.
     is_deferred: bool,
@@ -148,8 +147,8 @@ pub struct ClientToken {
     since: Option<Instant>,
     tries: u8,
     is_done: bool,
-    /// A hash of the message if the stream is resumable, because the client might then send the message again
-    /// at another node. Otherwise 0.
+    /// A hash of the message, by which another node recognises it if the client sends it again after a
+    /// resumption. 0 if the stream is not resumable.
     hash: u64,
     is_repeated: bool,
 }
@@ -165,7 +164,8 @@ impl ClientTokens {
         Self::with_seed(received, rand::random(), StanzaNumbering::default(), outbox, client)
     }
 
-    /// Like [`Self::new`], for a stream whose messages get the same deduplication ids on any node.
+    /// Like [`Self::new`], but with a given `seed` and `numbering`, so that the stream's messages get the
+    /// same deduplication ids on any node.
     pub fn with_seed(
         received: u32,
         seed: u64,
@@ -208,7 +208,7 @@ impl ClientTokens {
         self.acknowledge_if_requested(count);
     }
 
-    /// Notes that the backup node has the count `number`.
+    /// Notes that the backup node has recorded the client's stanzas up to `number` as safe.
     pub fn note_mirrored(&self, number: u64) {
         let mut count = self.lock();
         count.mirrored = count.mirrored.map(|mirrored| mirrored.max(number));
@@ -225,8 +225,8 @@ impl ClientTokens {
         self.report_count(has_grown);
     }
 
-    /// Keeps the stanza that is being routed out of the backup node's count until the result is dropped. If
-    /// this node is lost meanwhile, the client sends the stanza again.
+    /// Keeps the latest stanza out of the count that is sent to the backup node, until the returned guard is
+    /// dropped. If this node is lost meanwhile, the client sends the stanza again.
     pub fn hold_latest(self: &Arc<Self>) -> Transit {
         struct Hold(Arc<ClientTokens>, u64);
         impl Drop for Hold {
@@ -235,8 +235,7 @@ impl ClientTokens {
                 let before = count.mirrorable();
                 count.held.remove(&self.1);
                 if count.held.is_empty() {
-                    // `clear` frees the memory that an emptied `BTreeSet` keeps, which each idle session
-                    // would waste
+                    // `clear` frees the memory that an emptied `BTreeSet` would keep in each idle session
                     count.held.clear();
                 }
                 let has_grown = count.mirrorable() > before;
@@ -253,8 +252,8 @@ impl ClientTokens {
         Transit::of(Hold(Arc::clone(self), number))
     }
 
-    /// The count for the backup node: the stanzas that the client need not send again, even if this
-    /// node is lost.
+    /// Returns the count to send to the backup node: how many stanzas the client need not send again, even if
+    /// this node is lost.
     pub fn mirrorable_count(&self) -> u64 {
         self.lock().mirrorable()
     }
@@ -278,7 +277,7 @@ impl ClientTokens {
         count.at_fork.is_some_and(|at_fork| count.received > at_fork)
     }
 
-    /// The numbering for a successor or a copy.
+    /// Returns how this stream's stanzas are numbered, to be passed to a successor or to the session's copy.
     pub fn numbering(&self) -> StanzaNumbering {
         self.numbering.clone()
     }
@@ -292,9 +291,9 @@ impl ClientTokens {
         count.exclude_from(next);
     }
 
-    /// The count for the last acknowledgement of the stream. It stops before a message whose temporary error
-    /// could not reach the client, so that the client sends the message again. It also leaves out what the
-    /// client sends after [`Self::close`]: a room would refuse that, and the client would not know.
+    /// Returns the count for the stream's last acknowledgement. If a message was refused with a temporary
+    /// error that could not reach the client, the count stops before it, so that the client sends it again.
+    /// Stanzas received after [`Self::close`] are left out too: a room would refuse them unnoticed.
     pub fn last_count(&self) -> u32 {
         to_wire_count(self.lock().taken())
     }
@@ -324,7 +323,7 @@ impl ClientTokens {
         format!("{QUESTION_PREFIX}{question:x}")
     }
 
-    /// Postpones the ping, if one is needed, until [`Self::take_deferred_question`] is called.
+    /// Postpones the ping that follows `<resumed/>`, if any, until [`Self::take_deferred_question`].
     pub fn defer_question(&self) {
         if let Some(resending) = &mut self.lock().resending {
             resending.is_deferred = true;
@@ -338,7 +337,8 @@ impl ClientTokens {
         std::mem::take(is_deferred).then(|| format!("{QUESTION_PREFIX}{question:x}"))
     }
 
-    /// Notes that the stanza that was counted last answers the request with this id.
+    /// Notes that the client's latest stanza answers the request `id`. If that request is the ping that
+    /// follows `<resumed/>`, later stanzas are not repetitions.
     pub fn note_answer(&self, id: &str) {
         let Some(question) = id.strip_prefix(QUESTION_PREFIX) else { return };
         let mut count = self.lock();
@@ -368,8 +368,8 @@ impl ClientTokens {
         self.dedup_id(number, self.numbering.hash_of(request))
     }
 
-    /// Mixes the seed, the number and the hash of a stanza with SplitMix64. That distributes the bits evenly,
-    /// so hash tables can use the id as its own hash.
+    /// Computes a stanza's deduplication id by mixing the stream's seed with `number` and `hash`. The mixer,
+    /// SplitMix64, distributes the bits evenly, so hash tables need not hash the id again.
     fn dedup_id(&self, number: u64, hash: u64) -> DedupId {
         let number = to_wire_count(number).wrapping_add(self.numbering.offset);
         let step = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -415,8 +415,8 @@ impl ClientTokens {
         }
     }
 
-    /// Counts a stanza that is not a message. Such a stanza is safe at once, because it has no
-    /// purpose after the end of the session.
+    /// Counts a presence or an IQ. Such a stanza is safe at once, because it has no purpose after the
+    /// session.
     pub fn count_other(&self) {
         let number = {
             let mut count = self.lock();
@@ -560,8 +560,8 @@ impl StanzaCounts {
 }
 
 impl ClientToken {
-    /// If the stream is resumable, makes the deduplication id depend on the message `stanza`, and not only on
-    /// its number. If a resumed client does not send a message again, a new message gets the same number. A
+    /// If the stream is resumable, makes the deduplication id depend on a hash of `stanza`. The message's
+    /// number is not enough: if a resumed client omits a message, a new message gets the same number. A
     /// `<delay/>` is left out of the hash, because clients add one to the messages that they send again.
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
@@ -605,8 +605,7 @@ impl ClientToken {
         send_error();
     }
 
-    /// Whether the client still waits for an acknowledgement of the message, because the message
-    /// does not count as safe yet.
+    /// Whether the client still waits for an acknowledgement of the message, because it is not safe yet.
     pub fn is_awaited(&self) -> bool {
         if self.since.is_none() {
             return false;

@@ -1,8 +1,7 @@
 //! Finds the sessions of an account that must be closed, because a later session has the same full
 //! JID, or because the account has too many sessions.
 //!
-//! The functions do no I/O. Every node computes the same result from the same rows, and closes its
-//! own sessions.
+//! The functions do no I/O. Every node gets the same result from the same rows, and closes its own sessions.
 
 use std::cmp::Reverse;
 

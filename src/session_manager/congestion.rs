@@ -104,8 +104,8 @@ pub struct Congestion {
     /// session or server link that owns the outbox. Sessions and links never share a number.
     crowded_outboxes: DashMap<u64, Arc<OutboxSenders>, DefaultHashBuilder>,
     throttled: DashMap<SessionNumber, ThrottledClient, DefaultHashBuilder>,
-    /// Number of clients of this node that must wait. While it is 0, which is usual, no lookup is
-    /// needed before a client is read.
+    /// Number of clients of this node that must wait. It is usually 0, and then a client can be read without
+    /// a lookup in `throttled`.
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
@@ -159,8 +159,7 @@ struct OutboxSenders {
 #[derive(Debug, Default)]
 struct SenderUsage {
     bytes: usize,
-    /// When the sender's node was last notified that the sender must wait. `None` if it was never
-    /// notified.
+    /// When the sender's node was last notified that the sender must wait. `None` before the first notice.
     last_notice: Option<Instant>,
 }
 
@@ -284,7 +283,7 @@ impl Congestion {
         let senders = self.watch_outbox(number, queue);
         if senders.count_bytes(sender.clone(), stanza.len(), free_bytes, Instant::now()) {
             let _order = self.notice_order.lock();
-            // the recipient may have read its queue in the meantime
+            // check again: the sender may have been released meanwhile, because the outbox has drained
             if senders.is_waiting(&sender) {
                 debug!(number, %sender, "an outbox is congested; slowing down a sender");
                 self.notify_sender(sender, true);
@@ -334,8 +333,7 @@ impl Congestion {
                 let (congestion, watched) = (Arc::clone(self), Arc::clone(&senders));
                 spawn(async move {
                     congestion.monitor_outbox(&watched, &*queue).await;
-                    // a caller that still has these `OutboxSenders` must not slow any further
-                    // sender
+                    // other tasks may still hold `watched`; keep them from slowing any further sender
                     watched.is_stalled.store(true, Ordering::Relaxed);
                     congestion.crowded_outboxes.remove(&number);
                     congestion.release_senders(&watched);
@@ -368,7 +366,7 @@ impl Congestion {
     fn release_senders(&self, senders: &OutboxSenders) {
         let _order = self.notice_order.lock();
         for sender in senders.release() {
-            // another crowded queue may still require the sender to wait
+            // the sender stays slowed if it is also filling another crowded outbox
             if !self.crowded_outboxes.iter().any(|other| other.is_waiting(&sender)) {
                 self.notify_sender(sender, false);
             }
@@ -425,8 +423,7 @@ impl Congestion {
         }
     }
 
-    /// Lets this node read from a client at full speed again. Called when the client's wait or
-    /// session has ended.
+    /// Lets this node read from a client at full speed again, because its wait or its session has ended.
     pub(super) fn release_client(&self, session: SessionNumber) {
         if self.throttled_count.load(Ordering::Relaxed) > 0
             && self.throttled.remove(&session).is_some()

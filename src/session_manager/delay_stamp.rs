@@ -1,6 +1,6 @@
 //! Adds a "stamp" to a late message: a `<delay/>` with the time at which it was sent (XEP-0203). Without a
-//! stamp, a client shows the message as new and after later messages, and an old call rings. An archived
-//! message gets the same stamp whichever route it takes.
+//! stamp, a client shows the message as new and after later messages, or rings for a call that is over. An
+//! archived message gets the same stamp whichever route it takes.
 //!
 //! Messages that are not late get no stamp, because clients treat a stamped message as history. A device
 //! sorts unstamped messages by their time of arrival, which the server does not know. So the device can show
@@ -28,8 +28,8 @@ use memchr::memmem::{self, Finder};
 use crate::dedup::DedupId;
 use crate::written_stanza::{behind_tag, written_attribute};
 
-/// A message is late if it has waited at least this long. A shorter wait means that its client has only
-/// changed its network or its node. This is an unmeasured default.
+/// A message is late if it has waited at least this long. Shorter waits are normal when a client changes its
+/// network or its node. This is an unmeasured default.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
@@ -47,9 +47,9 @@ const TAIL_BYTES: usize = 2_560;
 /// Finds the namespace of `<delay/>`. Built once, because every message is searched for it.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
 
-/// The archive that has the message `dedup_id`, and the time in its id there. `xml` is the message, its
-/// content or its carbon copy. Returns `None` for an archive id from another server, which does not end with
-/// the deduplication id.
+/// Returns the archive's JID and the time from the last `<stanza-id/>` in `xml`, which is a message, its
+/// content or its carbon copy. Returns `None` if that id does not end with `dedup_id`, as is the case with
+/// ids from other servers.
 fn archive_entry(xml: &[u8], dedup_id: Option<DedupId>) -> Option<(&[u8], SystemTime)> {
     // `memmem::rfind` would prepare a searcher for each message
     let mut tags = memchr::memrchr_iter(b'<', xml).map(|at| &xml[at..]);
@@ -62,7 +62,7 @@ fn archive_entry(xml: &[u8], dedup_id: Option<DedupId>) -> Option<(&[u8], System
     is_own.then(|| (written_attribute(tag, b" by='"), time))
 }
 
-/// When the message `dedup_id` in `xml` was sent: the time in its archive id, or else `came`.
+/// Returns when the message in `xml` was sent: the time in its archive id, or else its arrival time `came`.
 pub fn sent_at(xml: &[u8], dedup_id: Option<DedupId>, came: SystemTime) -> SystemTime {
     // an id that was made while a clock was ahead can have a time in the future
     archive_entry(xml, dedup_id).map_or(came, |(_, time)| time.min(SystemTime::now()))
@@ -95,8 +95,8 @@ pub(super) fn stamp_micros(stanza: &[u8]) -> Option<u64> {
 
 /// The `from` of each `<delay/>` in a stanza that this server has written.
 pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
-    // each tag is cut at the next `<`, because in a CDATA section thousands of matches can precede the next
-    // `>`
+    // cut each tag at the next `<`: in a CDATA section, thousands of matches might each be scanned up to the
+    // same distant `>`
     let tags = memmem::find_iter(stanza, b"<delay ")
         .filter_map(|at| stanza.get(at + 1..)?.split(|byte| *byte == b'<').next());
     tags.map(|tag| written_attribute(tag, b" from='"))
@@ -113,8 +113,8 @@ pub fn stamped(
 ) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
-    // an archived message with only its sender's stamp gets another one, because not every client trusts that
-    // stamp
+    // If only the sender has stamped an archived message, the server adds its own stamp, because not every
+    // client trusts the sender's.
     let is_of_server =
         |from: &[u8]| from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from);
     if stampers(open).any(is_of_server) {
@@ -160,8 +160,8 @@ pub(super) fn stamp_if_late(stanza: &mut Bytes, dedup_id: Option<DedupId>, domai
     needs_stamp
 }
 
-/// A client's `message`, whose content is `payload`, without the `<delay/>` elements that the client
-/// may add when it sends the message again. `None` if it has none.
+/// Returns a client's `message` without its `<delay/>` elements, which the client might add when it sends the
+/// message again. Returns `None` if there are none. `payload` is the content of `message`.
 pub(super) fn unstamped(message: &[u8], payload: &Bytes) -> Option<Vec<u8>> {
     memmem::find(payload, DELAY.as_bytes())?;
     let mut kept = Vec::with_capacity(message.len());

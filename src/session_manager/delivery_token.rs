@@ -55,8 +55,8 @@ impl TokenWatch {
         }
     }
 
-    /// The observer that is notified when a backup node has the message: see
-    /// [`DeliveryToken::until_mirrored`].
+    /// Converts the watch into an observer, which the mirror notifies when the backup node has the message.
+    /// See [`DeliveryToken::until_mirrored`].
     pub(crate) fn into_observer(self) -> Weak<dyn MirrorObserver> {
         self.0
     }
@@ -74,7 +74,7 @@ impl MirrorObserver for SharedToken {
 #[derive(Debug)]
 pub struct MirroredDuty {
     dedup_id: Option<DedupId>,
-    /// The token with which the message has come. Empty once the backup node has the message.
+    /// The token that the message had before it was queued. Empty once the backup node has the message.
     sender: Mutex<DeliveryToken>,
     /// The message, which this node routes again if it is abandoned after `sender` was emptied.
     message: Option<Bytes>,
@@ -88,12 +88,12 @@ impl MirroredDuty {
         self.overdue_count.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Takes the token with which the message has come, because the message leaves the queue.
+    /// Takes out the token that the message had before it was queued. Called when it leaves the queue.
     pub fn take_sender(&self) -> DeliveryToken {
         std::mem::take(&mut *self.sender.lock())
     }
 
-    /// Calls `act` on the sender's token. The lock is not held, because a token can run its sender's code.
+    /// Calls `act` on the token in `sender`, without holding the lock: `act` can run the sender's callbacks.
     fn with_sender<T>(&self, act: impl FnOnce(&DeliveryToken) -> T) -> T {
         let sender = self.sender.lock().share();
         let result = act(&sender);
@@ -117,20 +117,20 @@ impl Drop for MirroredDuty {
     }
 }
 
-/// A guard that exists while a stanza is on its way to the nodes of its recipient's sessions, so that later
-/// stanzas could overtake it. Unlike a token, the guard ends when its last clone is dropped, and does not
-/// wait for a client. The default value is empty, and guards nothing.
+/// A guard that exists while a stanza is on its way to the nodes of its recipient's sessions. Later stanzas
+/// wait for it, so that they do not overtake. Unlike a token, the guard ends when its last clone is dropped,
+/// and does not wait for a client. The default value is empty, and guards nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Transit(Option<Arc<dyn Any + Send + Sync>>);
 
 impl Transit {
-    /// Keeps `guard` until the stanza has arrived.
+    /// Creates a transit that owns `guard`, and so drops it when the stanza has arrived.
     pub fn of(guard: impl Any + Send + Sync) -> Self {
         Self(Some(Arc::new(guard)))
     }
 
-    /// Keeps `token` from ending until the stanza has arrived. If the token is for another node's envelope,
-    /// the acknowledgement then tells that node that the stanza has arrived.
+    /// Creates a transit that keeps `token` from ending until the stanza has arrived. If the token is for
+    /// another node's envelope, that node then learns of the arrival from the acknowledgement.
     pub fn delaying(token: &DeliveryToken) -> Self {
         Self(Some(token.share().into_held()))
     }
@@ -173,8 +173,7 @@ impl Transit {
     }
 }
 
-/// The state that all holders of a token share. It is dropped with the last holder, and then
-/// notifies the token's [`Duty`].
+/// The state that all holders of a token share. When the last holder drops it, it notifies the [`Duty`].
 #[derive(Debug)]
 struct SharedToken {
     duty: Duty,
@@ -182,7 +181,7 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
-    /// Whether one of the awaited events is that of [`DeliveryToken::expect_disk`].
+    /// Whether `awaited_events` includes a write to the archive's disks ([`DeliveryToken::expect_disk`]).
     awaits_disk: AtomicBool,
     /// Whether [`DeliveryToken::release_sender`] was called.
     is_released: AtomicBool,
@@ -228,7 +227,7 @@ pub enum Duty {
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive.
     LocalArchive(DeliveryToken),
-    /// Keeps a guard until the token ends.
+    /// Keeps the `Transit` guard alive until the token ends.
     InTransit(Transit, DeliveryToken),
 }
 
@@ -268,7 +267,7 @@ impl DeliveryToken {
 
     /// Returns a value that ends this token as forwarded when its last clone is dropped.
     pub fn into_held(mut self) -> Arc<dyn Any + Send + Sync> {
-        // the bare reference records no outcome when it is dropped, just as `forwarded` does
+        // dropping the inner `Arc` records no outcome, which has the same effect as calling `forwarded`
         match self.0.take() {
             Some(shared) => shared,
             None => Arc::new(()),
@@ -350,7 +349,7 @@ impl DeliveryToken {
         }
     }
 
-    /// The submission, if the message was submitted at this node.
+    /// Returns the message's `Submission`, if an application has submitted the message at this node.
     pub fn submission(&self) -> Option<&Arc<Submission>> {
         match self.of_sender().duty()? {
             Duty::Submitted(submission, _) => Some(submission),
@@ -358,7 +357,7 @@ impl DeliveryToken {
         }
     }
 
-    /// Attaches a deduplication id to the token. `None` hides the id that the token has.
+    /// Attaches a deduplication id to the token. With `None`, the returned token has no id.
     pub fn with_dedup_id(self, dedup_id: impl Into<Option<DedupId>>) -> Self {
         let dedup_id = dedup_id.into();
         if dedup_id == self.dedup_id() {
@@ -368,7 +367,7 @@ impl DeliveryToken {
         }
     }
 
-    /// Wraps the token in one that keeps `transit` until it ends.
+    /// Wraps this token in a new token, which keeps `transit` alive until the new token ends.
     pub fn with_transit(self, transit: Transit) -> Self {
         Self::new(Duty::InTransit(transit, self))
     }
@@ -470,8 +469,8 @@ impl DeliveryToken {
     }
 
     /// Refuses the message with a temporary error, which `send_error` sends. If the sender is a client of
-    /// this node that errors no longer reach, the message stays unacknowledged, so that the client sends it
-    /// again.
+    /// this node whose stream is ending, the error cannot reach it. The message then stays unacknowledged, so
+    /// that the client sends it again.
     pub fn refuse(&self, send_error: impl FnOnce()) {
         match self.of_sender().duty() {
             Some(Duty::Client(client_token)) => client_token.refuse(send_error),
@@ -540,7 +539,7 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Makes the early acknowledgement wait for one more event. Returns `false` if all have happened.
+    /// Adds one to `awaited_events`. Returns `false`, and does nothing, if that count has already reached 0.
     fn await_further_event(&self) -> bool {
         let one_more = |count: u8| (count > 0).then(|| count + 1);
         self.awaited_events.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok()
@@ -553,8 +552,8 @@ impl SharedToken {
         }
     }
 
-    /// Passes a call of [`DeliveryToken::release_sender`] on to the duty, once no archive is awaited. The
-    /// wait must happen here, because a wrapped token does not know which archives its wrapper awaits.
+    /// If [`DeliveryToken::release_sender`] was called, passes that call on to the duty, but only once the
+    /// archives have the message. A wrapped token cannot do this waiting: it does not know of these archives.
     fn pass_on_release(&self) {
         if !self.is_released.load(Ordering::SeqCst) {
             return;
@@ -573,8 +572,8 @@ impl SharedToken {
         }
     }
 
-    /// Counts one of the `awaited_events`. After the last one, the sender gets its early acknowledgement, or
-    /// the wrapped token is told of the event.
+    /// Notes that one of the `awaited_events` has happened. After the last one, the sender gets its early
+    /// acknowledgement, or the wrapped token is notified.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

@@ -32,8 +32,8 @@ use crate::session::{BoundSession, CONTINUED, DISCONNECTED};
 use crate::sessions::SessionRegistry;
 use crate::stream_orders::StreamOrder;
 
-/// Asks a node where clients reach it: for its URL with the request [`WEBSOCKET`], and for its address
-/// with an empty request.
+/// Asks a node where clients reach it. The request [`WEBSOCKET`] asks for the node's WebSocket URL, and an
+/// empty request asks for its address.
 pub(super) const ENDPOINT: Service<String, String> =
     Service::new(15, "address for clients", Codec::TEXT, Codec::TEXT)
         .deadline(Duration::from_secs(1));
@@ -112,15 +112,14 @@ impl fmt::Display for MovedSessions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HandoverOutcome {
     Taken,
-    /// A part of the session's queue was still on its way during the attempt, so a later attempt might
-    /// succeed.
+    /// The session was still waiting for stanzas from an earlier session, so a later attempt might succeed.
     TooEarly,
     Refused,
 }
 
 impl HandoverOutcome {
-    /// `mark` is the session's `whole_queue_mark` from before the attempt. If the mark has changed or is
-    /// `None`, the session has waited for a part of its queue meanwhile.
+    /// Classifies an attempt. `mark` is the session's `whole_queue_mark` from before the attempt. If it is
+    /// `None` or has changed, the session's queue was incomplete at some time during the attempt.
     fn of(session: &BoundSession, mark: Option<u16>, is_taken: bool) -> Self {
         if is_taken {
             Self::Taken
@@ -154,7 +153,7 @@ impl Departure<'_> {
         self.drain.state.lock().leaves_sessions = true;
     }
 
-    /// What has become of the sessions, if this node goes now.
+    /// Counts the sessions by what happens to them if this node stops now.
     pub fn outcome(&self) -> MovedSessions {
         let mut moved = MovedSessions::default();
         for session in &self.sessions {
@@ -188,8 +187,7 @@ pub struct NodeDrain {
 /// no such address configured.
 #[derive(Debug, Clone, Default)]
 pub struct ClientEndpoint {
-    /// Where all clients except WebSocket clients connect: a host name or IP address, with or
-    /// without a port.
+    /// Where all except WebSocket clients connect: a host name or IP address, with or without a port.
     pub address: String,
     /// The URL at which WebSocket clients connect.
     pub url: String,
@@ -202,7 +200,7 @@ struct State {
     is_stopping: bool,
     /// See [`Departure::leave_rest_to_backups`].
     leaves_sessions: bool,
-    /// Whether the drain has found sessions that can be resumed.
+    /// Whether this node had resumable sessions when the drain began. Their clients might come to resume.
     expects_resumptions: bool,
     deadline: Option<SystemTime>,
     task: Option<AbortHandle>,
@@ -333,7 +331,7 @@ impl NodeDrain {
         self.cluster.set_state(NodeState::Leaving);
     }
 
-    /// Takes a list of the sessions of this node, when the node begins to stop or to leave.
+    /// Lists the sessions that are not handed over yet. Called when this node begins to stop or to leave.
     pub fn departure(&self) -> Departure<'_> {
         let mut sessions = self.sessions.all_local();
         sessions.retain(|session| !session.stream.is_handed_over());
@@ -428,8 +426,7 @@ impl NodeDrain {
         members.get(members.me()).is_none_or(|me| me.state == NodeState::Joining)
     }
 
-    /// The stream error that redirects a new client to another node. `None` if this node accepts
-    /// the client.
+    /// The stream error that redirects a new client to another node. `None` if this node accepts the client.
     pub fn new_client_error(&self) -> Option<StreamError> {
         if self.is_joining() {
             return Some(self.redirect_error());
@@ -441,8 +438,8 @@ impl NodeDrain {
         (since.elapsed() >= GRACE && self.others_serve()).then(|| self.redirect_error())
     }
 
-    /// Whether [`Self::new_client_error`] is delayed until the client binds a resource. Until then, the
-    /// client might have come to resume a stream.
+    /// Whether [`Self::new_client_error`] must be delayed until the client binds a resource. Before that, the
+    /// client might still ask to resume a stream, and such a client must not be redirected.
     pub fn redirects_at_bind(&self) -> bool {
         let state = self.state.lock();
         state.expects_resumptions && state.since.is_some_and(|since| since.elapsed() >= GRACE)

@@ -11,8 +11,7 @@ pub type PepNodeNames = Arc<BTreeSet<Box<str>>>;
 /// The PEP nodes whose events one session gets, and the capabilities that name them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PepInterests {
-    /// The hash of the capabilities that the client has last announced (XEP-0115). Empty if it has
-    /// announced none.
+    /// The hash of the capabilities that the client has last announced (XEP-0115). Empty if there are none.
     pub caps_hash: Box<str>,
     /// The PEP nodes that the client's capabilities name. Empty until the server knows which
     /// capabilities the client's hash stands for.

@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 /// Number of buckets of a [`NameIndex`]. With 10,000 names, a lookup compares about ten.
 const BUCKETS: usize = 1_024;
 
-/// Number of the newest values that a new value is compared with, so that domains with equal
-/// settings share one. Unmeasured default.
+/// A new value is compared with this many of the most recently added values, so that domains with equal
+/// settings share one stored value. Unmeasured default.
 const SHARED_VALUES_MAX: u32 = 16;
 
-/// The number of a name that is not current.
+/// The number that a `NameIndex` returns for a name that is unknown, or that a reload has removed.
 const ABSENT: u32 = 0;
 
-/// A set of domains. Clones share their content, so each of them follows a reload.
+/// A set of domains. Clones share their content, so all of them see the changes of a reload.
 #[derive(Clone, Default)]
 pub struct DomainSet(Arc<SetContent>);
 
@@ -36,8 +36,8 @@ struct SetContent {
     writer: Mutex<()>,
 }
 
-/// A general value, and the values of the domains that differ from it. Clones share their content,
-/// so each of them follows a reload.
+/// A setting with a general value, which single domains can override. Clones share their content, so all of
+/// them see the changes of a reload.
 pub struct PerDomain<T>(Arc<TableContent<T>>);
 
 struct TableContent<T> {
@@ -47,11 +47,11 @@ struct TableContent<T> {
 
 /// Says which entry of a [`ValueList`] applies to which domain.
 struct ValueNumbers {
-    /// The number for each domain.
+    /// For each domain, the number of its value in the `ValueList`.
     names: NameIndex,
     general: AtomicU32,
     has_overrides: AtomicBool,
-    /// The numbers of the values that are in use. Writers hold the lock throughout.
+    /// The numbers of the values that are in use. A writer holds this lock during its whole update.
     current: Mutex<BTreeSet<u32>>,
 }
 
@@ -70,8 +70,8 @@ struct NameEntry {
     next: NameLink,
 }
 
-/// Values that are numbered from 1 and never move. Part `n` has the `2^n` values whose numbers start at
-/// `2^n`.
+/// An append-only list whose values are numbered from 1 and never move in memory. `parts[n]` has the `2^n`
+/// values whose numbers start at `2^n`.
 struct ValueList<T> {
     parts: [OnceLock<Box<[OnceLock<T>]>>; u32::BITS as usize],
     last: AtomicU32,
@@ -143,8 +143,8 @@ impl<T> ValueList<T> {
         number
     }
 
-    /// Returns the number of `value`. If it equals one of the `likely` values or one of the newest values,
-    /// that number is reused. Otherwise `value` is added.
+    /// Returns the number of a stored value that equals `value`, and adds `value` if none is found. Only the
+    /// values with the numbers in `likely` and the most recently added values are compared.
     fn number_of(&self, value: T, likely: [u32; 2]) -> u32
     where
         T: PartialEq,
@@ -260,13 +260,13 @@ impl<T> PerDomain<T> {
         numbers.into_iter().map(|number| self.0.values.get(number))
     }
 
-    /// The names that do not get the value of their parent, with their values, in any order.
+    /// Returns the domains that have an entry in the table, with their values, in any order.
     pub fn named_values(&self) -> impl Iterator<Item = (&str, &T)> {
         self.0.numbers.names.current().map(|entry| (&*entry.name, self.get(&entry.name)))
     }
 
-    /// Replaces all values. `domains` has each name that must not get the value of its parent,
-    /// with `None` if it has the general value. A reader gets the old value or the new one.
+    /// Replaces all values. Each of `domains` gets the given value, or `general` for `None`. Any other domain
+    /// inherits from its closest parent. A concurrent reader gets either the old value or the new one.
     pub fn replace<'a>(&self, general: T, domains: impl IntoIterator<Item = (&'a str, Option<T>)>)
     where
         T: PartialEq,
@@ -294,7 +294,7 @@ impl ValueNumbers {
         }
     }
 
-    /// Shows the numbers to readers, and returns those that are in use.
+    /// Makes the new value number of each domain visible to readers. Returns the numbers that are now in use.
     fn publish(&self, general: u32, mut numbered: Vec<(&str, u32)>) -> BTreeSet<u32> {
         let current =
             BTreeSet::from_iter(numbered.iter().map(|(_, number)| *number).chain([general]));

@@ -41,8 +41,7 @@ pub enum RecoveryItem {
     /// A request whose handling was abandoned. It is not handled again, because that may not be
     /// safe. Instead, its sender gets an error.
     Request(Box<Stanza>),
-    /// Messages of this account are still in the offline store. A session of the account must fetch
-    /// them again.
+    /// Messages of this account are still in the offline store. One of its sessions must fetch them again.
     StoredMessages(BareJid),
 }
 
@@ -94,8 +93,8 @@ impl QueueDuty {
         Self { recovery, stanza, dedup_id: DedupId::random(), tries: 0, submission: None }
     }
 
-    /// Returns the token of a submitted message. If the message is routed again, the new tokens also report
-    /// to `submission`.
+    /// Wraps this guard in a token for a message that an application has submitted. The token tells
+    /// `submission` when the message is safe, and so does each new token if the message is routed again.
     pub fn submitted(
         mut self,
         submission: &Arc<Submission>,

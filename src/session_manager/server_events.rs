@@ -1,5 +1,5 @@
-//! What happens to accounts, sessions and messages, for programs outside the server. All layers
-//! report here, and webhooks listen. An event that no listener wants costs one atomic load.
+//! Events about accounts, sessions and messages, for programs outside the server. All layers report their
+//! events here, and the webhooks feature listens. An event that no listener wants costs one atomic load.
 
 use std::fmt;
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use crate::delivery_token::Transit;
 /// cluster needs to replace a silent node.
 pub const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// Too many events wait for the store.
+/// The error if an event is refused because too many events are waiting to be stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventQueueFull;
 
@@ -35,7 +35,7 @@ impl From<EventQueueFull> for StanzaError {
     }
 }
 
-/// The kind of a [`ServerEvent`], with its name in the configuration and for receivers.
+/// The kind of a [`ServerEvent`]. The serialised name is used in the configuration and sent to webhooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EventKind {
     /// [`ServerEvent::MessageSent`].
@@ -83,12 +83,12 @@ pub enum ServerEvent<'a> {
         sender: &'a Jid,
         /// The message as the occupants get it.
         message: &'a Bytes,
-        /// The deduplication id of the room's step.
+        /// The deduplication id of the step (the change of the room's state) that has sent the message.
         dedup_id: Option<DedupId>,
     },
     /// An account was created at this time, in milliseconds since 1970.
     AccountCreated(&'a BareJid, u64),
-    /// The account that was created at this time is removed.
+    /// An account was removed. The number is the time of its creation, in milliseconds since 1970.
     AccountRemoved(&'a BareJid, u64),
     /// A client has bound a resource, with this bind stamp.
     SessionStarted(&'a FullJid, u64),
@@ -108,7 +108,7 @@ pub enum ServerEvent<'a> {
         /// What the user has written.
         text: &'a str,
     },
-    /// A device of the operator's own app has to be woken.
+    /// The operator's own app must be woken on a device.
     DeviceWake {
         /// Its account.
         account: &'a BareJid,
@@ -124,7 +124,7 @@ pub enum ServerEvent<'a> {
 /// The future of a method of [`EventListener`].
 pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), ChangeError>> + Send + 'a>>;
 
-/// Stores events. No method waits until an event has reached its receivers.
+/// Stores events for delivery to webhooks. No method waits for that delivery.
 pub trait EventListener: fmt::Debug + Send + Sync {
     /// Takes an event, and keeps `guard` until the event is stored.
     ///
@@ -132,7 +132,7 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// [`EventQueueFull`]: the event is dropped.
     fn take(&self, event: ServerEvent<'_>, guard: Transit) -> Result<(), EventQueueFull>;
 
-    /// Whether any receiver of the events of `account` wants `event`.
+    /// Whether any webhook that gets the events of `account` wants `event`.
     fn wants(&self, event: ServerEvent<'_>, account: &str) -> bool;
 
     /// Whether the queue for such events is full. The caller then refuses messages that would cause more of
@@ -153,11 +153,11 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// The number of events that are not stored yet, and exist only in this node's memory.
     fn waiting_count(&self) -> usize;
 
-    /// How many of the waiting events are overdue for being stored.
+    /// How many events wait in queues that have failed to store them, or have taken too long.
     fn late_count(&self) -> usize;
 }
 
-/// Passes the events that are wanted to the listener.
+/// Passes each reported event to the listener, if the listener wants events of that kind.
 #[derive(Debug, Default)]
 pub struct ServerEvents {
     /// One bit for each [`EventKind`].
@@ -241,7 +241,7 @@ impl ServerEvents {
     /// Runs `create`, and then reports `account` as created if it exists.
     ///
     /// # Errors
-    /// If the creation cannot be noted. `create` does not run.
+    /// If the listener cannot store its note that the creation begins. `create` then does not run.
     pub async fn creation<T>(
         &self,
         account: &BareJid,
@@ -253,7 +253,7 @@ impl ServerEvents {
         }
         let created = create.await;
         if let Some(listener) = listener {
-            // after an error the note stays, and the listener ends the creation by itself
+            // ignore an error: the note of `begin_creation` then stays, and the listener handles it later
             let _ = listener.end_creation(account).await;
         }
         Ok(created)
@@ -279,7 +279,7 @@ impl ServerEvents {
         self.listener.get().map_or(0, |listener| listener.waiting_count())
     }
 
-    /// How many of the waiting events are overdue for being stored.
+    /// How many events wait in queues that have failed to store them, or have taken too long.
     pub fn late_count(&self) -> usize {
         self.listener.get().map_or(0, |listener| listener.late_count())
     }

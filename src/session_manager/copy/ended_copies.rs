@@ -20,7 +20,7 @@ use crate::written_stanza::written_attribute;
 #[derive(Debug, Default)]
 pub struct EndedCopies(DashMap<Box<[u8]>, Vec<Weak<EndedCopy>>>);
 
-/// Deletes a copy when it is dropped.
+/// A guard that deletes the copy of one ended session from the backup node when it is dropped.
 #[derive(Debug)]
 pub(crate) struct EndedCopy {
     all: Arc<EndedCopies>,
@@ -42,8 +42,8 @@ impl EndedCopies {
         copy
     }
 
-    /// Returns a guard that keeps the copies of the ended sessions of the recipient of `stanza`. `None` if
-    /// there are no such copies, or if `stanza` is no message.
+    /// Returns a guard that delays the deletion of the copies of ended sessions, for the account to which
+    /// `stanza` is addressed. Returns `None` if the account has no such copies, or if `stanza` is no message.
     pub fn hold_for(&self, stanza: &[u8]) -> Option<Transit> {
         if !StanzaClass::of(stanza).is_message() {
             return None;

@@ -1,6 +1,6 @@
-//! The messages in a session's queue whose texts have been deleted. They keep their places, because the
-//! client might have counted them. Whenever such a message is sent again or passed to another node, an empty
-//! message is sent instead. Does no I/O.
+//! Tracks the "erased" messages in a session's queue: those whose texts have been deleted. They stay in the
+//! queue, because the client might have counted them. Whenever such a message is sent again or passed to
+//! another node, an empty message is sent instead. Does no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,12 +15,11 @@ use crate::delivery_token::DeliveryToken;
 /// A hint that keeps an emptied message out of the mailbox if its session ends.
 const NO_STORE: &[u8] = b"<no-store xmlns='urn:xmpp:hints'/>";
 
-/// The erased messages with their original bytes, by the memory address of these bytes. Few sessions have
-/// any.
+/// The erased messages of one session, keyed by the memory address of their original bytes. Usually empty.
 #[derive(Debug, Default)]
 pub(crate) struct ErasedStanzas(BTreeMap<usize, CopiedStanza>);
 
-/// A message with the addresses and the type of `message`, and nothing to show.
+/// Returns a message without content that has the same addresses and type as `message`.
 pub(crate) fn emptied(message: &[u8]) -> Bytes {
     match Stanza::parse_start_tag(message) {
         Ok(Stanza { kind, from, to, .. }) => Stanza::new(kind, from, to, NO_STORE.into()).write(),

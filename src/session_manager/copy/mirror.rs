@@ -38,7 +38,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 /// yet. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
 const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// The stream of steps to one backup node.
+/// The link over which this node sends the steps of its sessions to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
 
 /// An unanswered request of the client. The server has counted it, so the client does not send it again.
@@ -75,13 +75,13 @@ pub struct SessionMirror {
 
 #[derive(Debug)]
 struct State {
-    /// The local copy. Its `description` stays empty.
+    /// This node's own instance of the session's copy. Its `description` stays empty.
     copy: SessionCopy,
     /// When the latest messages were queued. Has no more entries than the queue of `copy`.
     queued_at: VecDeque<(DedupId, SystemTime)>,
     /// The erased messages. `copy` keeps their original bytes, whose addresses identify them in the outbox.
     erased: ErasedStanzas,
-    /// The numbers of the requests that predecessors have received, and their nodes.
+    /// For each request inherited from a predecessor: its stanza number, and the node that received it.
     inherited_requests: Box<[(u32, NodeId)]>,
     link: Option<Arc<BackupLink>>,
     silent_backup: Option<NodeId>,
@@ -89,7 +89,7 @@ struct State {
     is_touched: bool,
     is_described: bool,
     phase: CopyPhase,
-    /// The waiters in `wait_for_copy`. Dropping them wakes them, which is done once no copy is pending.
+    /// One sender for each task in `wait_for_copy`. They are dropped to wake the tasks when the wait is over.
     on_copied: Vec<oneshot::Sender<()>>,
 }
 
@@ -107,12 +107,12 @@ impl State {
     }
 }
 
-/// Waits in a link until the backup node has the steps of a `catch_up`. Dropping this value reports that to
-/// the mirror, unless the link has failed.
+/// A guard that the link keeps until the backup node has the steps that `catch_up` has sent. When the guard
+/// is dropped, it tells the mirror that the steps have arrived, unless the link has failed.
 struct Confirmation {
     mirror: Arc<SessionMirror>,
     link: Weak<BackupLink>,
-    /// The server can acknowledge this many of the client's stanzas.
+    /// How many of the client's stanzas the server can acknowledge once the steps have arrived.
     count: u64,
     completes_copy: bool,
 }
@@ -129,7 +129,7 @@ impl Drop for Confirmation {
 }
 
 impl SessionMirror {
-    /// Creates a mirror without a backup node. `copy` has the stanzas that are not in the outbox.
+    /// Creates a mirror that has no backup node yet. `copy` is the initial state of the session's copy.
     pub fn new(
         number: SessionNumber,
         copy: SessionCopy,
@@ -168,13 +168,13 @@ impl SessionMirror {
         self.state.lock().working_link().map(|link| link.to())
     }
 
-    /// Whether the latest change of the session waits for a batch to its backup node.
+    /// Whether the session's latest change might still be waiting to be sent to the backup node in a batch.
     pub fn awaits_batch(&self) -> bool {
         self.state.lock().link.as_ref().is_some_and(|link| link.may_have_waiting_step(self.number))
     }
 
-    /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes it. Without a
-    /// link, the client's acknowledgements wait for no backup node.
+    /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes the copy. If `link` is
+    /// `None`, the server acknowledges the client's stanzas without waiting for a backup node.
     pub fn fill(&self, link: Option<Arc<BackupLink>>) {
         let has_link = link.is_some();
         {
@@ -219,7 +219,7 @@ impl SessionMirror {
     /// `None`, and the session has no copy until the description fits again.
     pub fn catch_up(self: &Arc<Self>, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
         self.state.lock().is_touched = false;
-        // first the count: the description must show the effects of all stanzas that it counts
+        // read the count first: the description must include the effects of all stanzas that are counted
         let count = self.client_tokens.mirrorable_count();
         let was_described = std::mem::replace(&mut self.state.lock().is_described, true);
         let description = (!was_described).then(describe);
@@ -292,7 +292,7 @@ impl SessionMirror {
         self.state.lock().link.as_ref().map(|link| link.to())
     }
 
-    /// The backup node that has fallen silent, and has thereby caused the session's latest fork.
+    /// Returns the backup node whose silence has caused the latest fork of this session's stream.
     pub fn silent_backup_node(&self) -> Option<NodeId> {
         self.state.lock().silent_backup
     }
@@ -302,8 +302,8 @@ impl SessionMirror {
         self.state.lock().silent_backup = Some(node);
     }
 
-    /// Ends the mirroring. If the copy has messages, returns its link, and the caller must delete the copy
-    /// later.
+    /// Ends the mirroring without deleting the copy. If the copy has messages, returns the link to the backup
+    /// node, through which the caller must delete the copy later.
     pub(crate) fn leave_copy(&self) -> Option<Arc<BackupLink>> {
         let mut state = self.state.lock();
         state.advance(CopyPhase::Ended);
@@ -333,7 +333,7 @@ impl SessionMirror {
         }
     }
 
-    /// Keeps `transit` until the backup node has all changes so far.
+    /// Keeps the guard `transit` alive until the backup node has all changes of the session so far.
     pub fn hold(&self, transit: &Transit) {
         let link = self.state.lock().link.clone();
         if let (Some(link), Some(held)) = (link, transit.held()) {
@@ -350,7 +350,7 @@ impl SessionMirror {
         link.report(message.into_observer());
     }
 
-    /// Schedules a new description for the backup node.
+    /// Notes that the session's description has changed, so that the next `catch_up` sends it.
     pub fn note_description_changed(&self) {
         let mut state = self.state.lock();
         state.is_described = false;
@@ -363,8 +363,8 @@ impl SessionMirror {
         self.step(&mut self.state.lock(), step, payload);
     }
 
-    /// Adds to the copy a stanza that has come too late for the outbox, and is forwarded to the successor. A
-    /// message gets a deduplication id, because the successor might also get it from the copy.
+    /// Adds a stanza to the copy that has come too late for the outbox, and is forwarded to the successor. A
+    /// message gets a deduplication id, because the successor might also get the message from the copy.
     pub fn note_late(&self, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
         if item.class.is_message() && item.token.dedup_id().is_none() {
             item.token = std::mem::take(&mut item.token).with_dedup_id(DedupId::random());
@@ -372,7 +372,7 @@ impl SessionMirror {
         self.note_queued(item, None, part == QueuePart::Held);
     }
 
-    /// Lets the copy remember at least `count` ids of stanzas that have left the queue.
+    /// Makes the copy remember the deduplication ids of at least `count` stanzas that have left the queue.
     pub(crate) fn keep_seen(&self, count: usize) {
         let mut state = self.state.lock();
         if let Some(payload) = state.copy.change_of_seen_max(count) {
@@ -417,7 +417,7 @@ impl SessionMirror {
         self.step(&mut state, SessionStep::Ask(number), [id, to].join(" ").into());
     }
 
-    /// The open requests among the client's first `count` stanzas. `me` is this node.
+    /// Returns the unanswered requests among the first `count` stanzas from the client. `me` is this node.
     pub fn open_requests(&self, count: u32, me: NodeId) -> Vec<OpenRequest> {
         let state = self.state.lock();
         let mut open = Vec::new();
@@ -491,22 +491,22 @@ impl SessionMirror {
         state.erased = erased;
     }
 
-    /// Empties those of `items` that were passed to [`Self::erase`].
+    /// Removes the content of each message in `items` that was passed to [`Self::erase`].
     pub fn empty_erased<'a>(&self, items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>) {
         let eraser = self.state.lock().erased.eraser();
         items.for_each(eraser);
     }
 
-    /// The client's last count, and the ready stanzas after that count, with erased messages emptied.
+    /// Returns the count that the client last acknowledged, and the ready stanzas that follow. Erased
+    /// messages are returned without their content.
     pub fn ready_stanzas(&self) -> (u32, Vec<CopiedStanza>) {
         let state = self.state.lock();
         let ready = state.copy.ready.iter().map(|(stanza, id)| (state.erased.filter(stanza), *id));
         (state.copy.acknowledged, ready.collect())
     }
 
-    /// Copies the deduplication id from the local copy to each of `items` whose token has none, and [empties
-    /// the erased messages](Self::empty_erased). Call this for stanzas that are sent again or leave the
-    /// session.
+    /// Prepares `items` to be sent again or to leave the session: a token without a deduplication id gets the
+    /// one from the local copy, and [erased messages are emptied](Self::empty_erased).
     pub fn add_dedup_ids<'a>(
         &self,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
@@ -538,7 +538,7 @@ impl SessionMirror {
         let times: HashMap<DedupId, SystemTime> =
             self.state.lock().queued_at.iter().copied().collect();
         let mut needs_stamp = false;
-        // the messages before a stamped message get stamps too, or else a client would show them after it
+        // stamp all messages before a stamped one too, or else a client would sort them after that one
         for item in items.iter_mut().rev().filter(|item| item.class.is_message()) {
             let dedup_id = item.token.dedup_id();
             let came = dedup_id.and_then(|id| times.get(&id).copied()).unwrap_or(otherwise);
@@ -637,14 +637,14 @@ impl OutboxTap<DeliveryToken> for SessionMirror {
     }
 
     fn removed(&self, item: &OutboxItem<DeliveryToken>) {
-        // only messages are matched by id: a room's presence can have the same id as a message in its
-        // envelope
+        // match only messages by deduplication id: a room's presence can share its id with a message that
+        // came in the same envelope
         let dedup_id = item.token.dedup_id().filter(|_| item.class.is_message());
         self.note_removed(QueuePart::Ready, &item.bytes, dedup_id);
     }
 }
 
-/// Whether a stanza of the copy is `stanza`: it has the same memory address or the same deduplication id.
+/// Whether an entry of the copy stands for `stanza`: both have the same memory address or deduplication id.
 fn is_copy_of((bytes, id): &CopiedStanza, stanza: &Bytes, dedup_id: Option<DedupId>) -> bool {
     bytes.as_ptr() == stanza.as_ptr() || (id.is_some() && *id == dedup_id)
 }

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::dedup::{DedupId, EncodedId, GROUP_SIZE, SEEN_MIN, encoded_id};
 
-/// Where a stanza waits for the client.
+/// The part of a session's queue in which a stanza waits for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueuePart {
-    /// Written, or about to be. The position here is the position in the stream.
+    /// Written to the client, or about to be written. These stanzas are in the order of the stream.
     Ready,
     /// Held back until earlier stanzas are queued.
     Held,
@@ -46,16 +46,15 @@ pub enum SessionStep {
     ClearDeferred,
     /// The client has received this many stanzas.
     Acknowledge(u32),
-    /// The session has received the stanzas with this deduplication id. With `None`, the step is `KEEP_SEEN`.
+    /// Adds this deduplication id to `seen`. With `None`, the step means something else: see `KEEP_SEEN`.
     Seen(#[serde(with = "encoded_id")] Option<DedupId>),
     /// Clears `seen`, because no stanza that has left the queue can arrive again any more.
     ForgetSeen,
-    /// The client's stanza with this number is a request. The payload is its id, a space and its
-    /// recipient.
+    /// The client's stanza with this number is a request. The payload is its id, a space and its recipient.
     Ask(u32),
     /// The open request at this index is answered.
     Answer(usize),
-    /// The payload takes the place of the stanza at this index. Needs protocol 6.
+    /// The payload replaces the stanza at this index. Only nodes with protocol version 6 or later know this.
     Replace(QueuePart, usize),
 }
 
@@ -140,7 +139,7 @@ impl MirroredState for SessionCopy {
 }
 
 impl SessionCopy {
-    /// The copy of a successor with these counts, whose predecessor has delivered `dedup_ids`.
+    /// Creates the initial copy of a successor. `dedup_ids` are the messages that its predecessor delivered.
     pub fn of_successor(handled: u32, acknowledged: u32, dedup_ids: &[EncodedId]) -> Self {
         let further_seen = further_seen(dedup_ids.len() + GROUP_SIZE);
         let mut copy = Self { handled, acknowledged, further_seen, ..Self::default() };
@@ -162,8 +161,8 @@ impl SessionCopy {
         self.ready.iter().chain(&self.held).chain(&self.deferred)
     }
 
-    /// Passes to `visit` the steps that build this copy from an empty one, except its description
-    /// and `handled`.
+    /// Passes to `visit` the steps that build this copy from an empty one, except `description` and
+    /// `handled`.
     pub fn for_each_step(&self, mut visit: impl FnMut(SessionStep, Bytes)) {
         visit(SessionStep::Acknowledge(self.acknowledged), Bytes::new());
         if self.further_seen > 0 {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub struct DedupId(NonZeroU64);
 
 impl DedupId {
-    /// The id with these bits, which are random or a hash. No id is 0, so 0 becomes 1.
+    /// Makes an id from `bits`, which must be random or a hash. An id cannot be 0, so 0 becomes 1.
     pub fn from_bits(bits: u64) -> Self {
         Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
     }
@@ -26,7 +26,7 @@ impl DedupId {
         Self::from_bits(rand::random())
     }
 
-    /// The id that follows from `content`, and is the same on every node.
+    /// Derives an id from a hash of `content`, so that every node gets the same id.
     pub fn of_content(content: &[u8]) -> Self {
         Self::from_bits(stable_hash(content))
     }
@@ -41,40 +41,40 @@ impl DedupId {
         Self::from_bits(!self.bits())
     }
 
-    /// The id of a room's answer to a repetition of this request.
+    /// Given the id of a request to a room, derives the id of the room's answer if the request is repeated.
     pub fn answer_to_repetition(self) -> Self {
         Self::from_bits(!self.bits())
     }
 
-    /// The id that the message has in the archive of its other party.
+    /// Given a message's id in the archive of one party, derives its id in the archive of the other party.
     pub fn in_other_archive(self) -> Self {
         Self::from_bits(self.bits().rotate_left(32))
     }
 
-    /// The id by which a session remembers that its client has fetched the message from the archive
-    /// of `owner`. It differs from the message's own id, because a query does not replace a delivery.
+    /// Derives the id under which a session records that its client has fetched this message from the archive
+    /// of `owner`. The message's own id is not used, because a fetched message must still be delivered.
     pub fn fetched_from(self, owner: &[u8]) -> Self {
         Self::from_bits(salted_hash(owner, self.bits()))
     }
 
-    /// For the id of a room's step: derives the id of the step's envelope with this index, among those for
-    /// one node.
+    /// Given the id of a room's step, derives the id of an envelope that the step sends. `index` counts the
+    /// step's envelopes to one node.
     pub fn of_envelope(self, index: u64) -> Self {
         Self::from_bits(self.bits().wrapping_add(index))
     }
 
-    /// For the id of a room's envelope: derives the id of its message with this index, among those for one
-    /// session.
+    /// Given the id of a room's envelope, derives the id of a message in it. `index` counts the envelope's
+    /// messages to one session.
     pub fn of_message_in_envelope(self, index: u64) -> Self {
         Self::from_bits(self.bits() ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// For the id of an event: derives the id of the event's copy for `address`.
+    /// Given the id of an event, derives the id of the copy of that event that is sent to `address`.
     pub fn of_copy_for(self, address: &str) -> Self {
         Self::from_bits(self.bits().wrapping_add(stable_hash(address.as_bytes())) | 1)
     }
 
-    /// For the id of an event: derives the id under which the event is sent again to correct the event
+    /// Given the id of an event, derives the id under which it is sent again to supersede the event
     /// `outdated`.
     pub fn correcting(self, outdated: Self) -> Self {
         Self::from_bits(self.bits() ^ outdated.bits())

@@ -15,24 +15,24 @@ use hashbrown::HashTable;
 pub use self::id::{DedupId, EncodedId, encoded_id, salted_hash};
 pub use self::room_facts::RoomFact;
 
-/// Number of deduplication ids that a session remembers whatever their age, besides those of its
-/// backlog. This is an unmeasured default, chosen to exceed the number of messages that a session
-/// receives per second in a busy chat.
+/// A session remembers this many deduplication ids whatever their age, plus one for each stanza that its
+/// client has not acknowledged. This is an unmeasured default, chosen to exceed the number of messages that a
+/// session receives per second in a busy chat.
 const DEDUP_IDS_MIN: usize = 512;
 
 /// Ids beyond `DEDUP_IDS_MIN` are remembered for this long. Within this time, nodes resend what a lost node
 /// had not acknowledged, and rooms repeat their steps.
 const RECENT_TIME: Duration = Duration::from_secs(10);
 
-/// Maximum number of ids that are remembered because they are recent. This is an unmeasured default:
-/// the repeated steps of 16 rooms at their busiest.
+/// Maximum number of ids that are remembered because they are younger than `RECENT_TIME`. This is an
+/// unmeasured default, chosen to cover the steps that 16 very busy rooms repeat after a node is lost.
 const RECENT_IDS_MAX: usize = 8_192;
 
 /// Minimum number of ids that a session's copy remembers of stanzas that have left the queue. Their senders
 /// might not know of the delivery yet, and send them again. This is an unmeasured default.
 pub(crate) const SEEN_MIN: usize = 256;
 
-/// Old ids are dropped in groups of this size, so that the clock is rarely read.
+/// Ids expire in groups of this size, so that the clock is read once per group and not for each message.
 pub(crate) const GROUP_SIZE: usize = 64;
 
 /// Number of hexadecimal digits in a UUID.
@@ -43,8 +43,8 @@ pub fn is_uuid(id: &str) -> bool {
     id.bytes().filter(u8::is_ascii_hexdigit).count() >= UUID_DIGITS
 }
 
-/// How many additional ids all sessions of a node together remember while a round of catching up might
-/// follow. An id takes about 25 bytes. This is an unmeasured default.
+/// While a round of catching up might follow, sessions remember additional ids, to tell which messages they
+/// have missed. This is the total for a node. An id takes about 25 bytes. This is an unmeasured default.
 const EXTRA_IDS_MAX: usize = 4 << 20;
 
 /// How many additional ids each session of a node remembers: its share of `EXTRA_IDS_MAX`, or 0.
@@ -56,7 +56,7 @@ impl ExtraIds {
         self.0.load(Ordering::Relaxed) > 0
     }
 
-    /// Divides the additional ids among this number of sessions. `None` means that none are needed.
+    /// Divides `EXTRA_IDS_MAX` among this number of sessions. `None` means that no additional ids are needed.
     pub(crate) fn share(&self, sessions: Option<usize>) {
         let each =
             sessions.map_or(0, |count| (EXTRA_IDS_MAX / count.max(1)).clamp(1, RECENT_IDS_MAX));
@@ -69,12 +69,11 @@ impl ExtraIds {
 pub struct DedupWindow {
     /// The ids in the order in which their messages arrived.
     in_order: VecDeque<DedupId>,
-    /// The ids in the window, as a hash table for lookup. The ids are random, so each is its own
-    /// hash.
+    /// The same ids in a hash table, for lookup. The ids are random, so each is its own hash.
     lookup: HashTable<DedupId>,
-    /// When each of the latest groups of ids was complete.
+    /// For each recent group of `GROUP_SIZE` ids, the time at which the group became full.
     groups: VecDeque<Instant>,
-    /// Number of ids since the last group.
+    /// Number of ids that were added since the last group became full.
     ungrouped_count: usize,
     pub(crate) extra: Option<Arc<ExtraIds>>,
     /// The last result of [`Self::changed_need`].
@@ -82,8 +81,7 @@ pub struct DedupWindow {
 }
 
 impl DedupWindow {
-    /// Records that the session receives the message with this id. Returns `false` if the message
-    /// is a duplicate.
+    /// Records that the session receives the message with this id. Returns `false` for a duplicate.
     pub fn insert(&mut self, dedup_id: DedupId) -> bool {
         self.insert_behind(dedup_id, || 0)
     }
@@ -153,16 +151,15 @@ impl DedupWindow {
             .retain(|dedup_id| self.lookup.find(dedup_id.bits(), |id| id == dedup_id).is_some());
     }
 
-    /// Whether the session has already received the message with this id. A message without an id is
-    /// never a duplicate.
+    /// Whether the session has already received the message with this id. Always `false` without an id.
     pub fn contains(&self, dedup_id: impl Into<Option<DedupId>>) -> bool {
         dedup_id
             .into()
             .is_some_and(|id| self.lookup.find(id.bits(), |known| *known == id).is_some())
     }
 
-    /// Whether the id of a message of this age might have been dropped to make room for later ids. This
-    /// covers both this window and a copy from which the session was made.
+    /// Whether the id of a message of this age might have been dropped to make room for later ids, either by
+    /// this window or by the copy from which the session was created.
     pub fn may_have_forgotten(&self, age: Duration) -> bool {
         self.in_order.len() >= if age > RECENT_TIME { SEEN_MIN } else { RECENT_IDS_MAX }
     }

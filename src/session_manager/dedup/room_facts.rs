@@ -15,15 +15,14 @@ pub enum RoomFact {
     HistoryWanted,
     /// The client has entered without history at this cluster time, in milliseconds.
     EnteredAt(u64),
-    /// The room has confirmed the entry at this cluster time, in milliseconds.
+    /// The room has confirmed the client's entry at this cluster time, in milliseconds.
     WelcomedAt(u64),
-    /// The session is in a private room. The value is the room's `Creation`, which distinguishes it from
-    /// other rooms of the same name.
+    /// The session is in a private room. The value tells the room from others of the same name (`Creation`).
     InPrivateRoom(u32),
 }
 
 impl RoomFact {
-    /// The id that stands for this fact.
+    /// Encodes this fact about `room` as a deduplication id.
     pub fn id(self, room: &str) -> DedupId {
         let mask = |kind| salted_hash(room.as_bytes(), kind);
         DedupId::from_bits(match self {
@@ -39,9 +38,9 @@ impl RoomFact {
 }
 
 impl DedupWindow {
-    /// The values of the facts of one `kind` about `room`, the latest last. The result also has a random
-    /// 64-bit number for every other id in the window. The caller must filter these out by the range of valid
-    /// values.
+    /// Decodes every id in the window as if it were a fact of this `kind` about `room`, and returns the
+    /// values, the latest last. An id that is no such fact yields a random 64-bit number, so the caller must
+    /// discard the values that are outside the valid range.
     pub fn values_of<T: Default>(
         &self,
         kind: fn(T) -> RoomFact,

@@ -13,10 +13,10 @@ use jabiru_xmpp::stanza::Stanza;
 
 pub use crate::description::part::Part;
 
-/// What a message is to the person who gets it. If several apply, the first one counts.
+/// The kind of a message, as its recipient sees it. If several variants apply, the first one is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageKind {
-    /// The offer or the withdrawal of a call. Also any other step of a call, if the message has no content.
+    /// Offers or withdraws a call. Other steps of a call count too, if the message has no other content.
     Call,
     /// A retraction or a reaction. Its body is a fallback for clients that do not support them.
     Amendment,
@@ -24,9 +24,9 @@ pub enum MessageKind {
     Invitation,
     /// A file, or the offer of one.
     File,
-    /// A text, encrypted or not. A correction is one too.
+    /// A text message, encrypted or not. This includes corrections of earlier messages.
     Text,
-    /// Unknown content that asks to be stored (XEP-0334 §4.4).
+    /// Content of an unknown protocol, with the hint `<store/>` (XEP-0334 §4.4).
     Application,
     /// A subject without other content.
     Subject,
@@ -35,14 +35,14 @@ pub enum MessageKind {
     Automatic,
 }
 
-/// The [parts](Part) that a message has. Making one takes one pass over the children, and no allocation.
+/// The set of [parts](Part) that a message has. It is computed in one pass, without allocation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Description {
     /// A bit for each part.
     parts: u64,
 }
 
-/// What a client shows as a message.
+/// The parts that a client shows as a message.
 const CONTENT: u64 =
     bits(&[Part::Text, Part::Cipher, Part::File, Part::FileOffer, Part::Invitation]);
 const UNKNOWN: u64 = bits(&[Part::Unknown, Part::UnknownCipher, Part::Rendering]);
@@ -57,7 +57,7 @@ const HINT: u64 =
     bits(&[Part::Store, Part::NoStore, Part::NoPermanentStore, Part::NoCopy, Part::OtherHint]);
 const TYPING: u64 = HINT | bits(&[Part::ChatState, Part::Thread]);
 
-/// If a message has one of these parts, its unknown elements do not make it an application message.
+/// A message with one of these parts is never a `MessageKind::Application`, even with unknown elements.
 const AUTOMATIC: u64 = ACKNOWLEDGEMENT
     | bits(&[Part::Tombstone, Part::Event, Part::Carbon, Part::Decline, Part::NoStore]);
 
@@ -77,7 +77,7 @@ impl Description {
         message.inspect(|children| Self::of_children(children)).unwrap_or(Part::Unknown.into())
     }
 
-    /// As [`Self::of`], for a whole message as this cluster has written it.
+    /// Like [`Self::of`], but takes the bytes of a whole message that this cluster has serialised.
     pub fn of_written(message: &[u8]) -> Self {
         inspect(message, CLIENT, |_, children| Self::of_children(children))
             .unwrap_or(Part::Unknown.into())
@@ -156,7 +156,7 @@ impl Description {
         self.has_any(bits(&[Part::File, Part::FileOffer]))
     }
 
-    /// Whether a phone has to ring, or to stop ringing.
+    /// Whether the message offers or withdraws a call, so that a phone must start or stop ringing.
     pub fn rings(self) -> bool {
         self.has_any(RINGS)
     }
@@ -177,7 +177,7 @@ impl Description {
         self.has_any(ACKNOWLEDGEMENT) && self.kind() == MessageKind::Automatic && !self.has_body()
     }
 
-    /// Whether the message only exchanges keys of OMEMO. Its body is for clients that lack OMEMO.
+    /// Whether the message only exchanges OMEMO keys. Any body is just a notice for clients without OMEMO.
     pub fn exchanges_keys(self) -> bool {
         self.has(Part::Keys) && !self.has(Part::Cipher)
     }

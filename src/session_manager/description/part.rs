@@ -1,4 +1,4 @@
-//! The one list of the elements that a message may have, and of what each means.
+//! Lists the child elements that a message can have, and what each means. No other module has such a list.
 
 use jabiru_xml::view::Inspect;
 use jabiru_xmpp::namespaces::{
@@ -44,7 +44,7 @@ pub enum Part {
     File,
     /// A Jingle offer of something other than a call, usually of a file (XEP-0234).
     FileOffer,
-    /// Usually accompanies a body, but some clients also show it alone: markup, a place, a mention.
+    /// Content that usually accompanies a body, but may also be shown alone: XHTML, a location, a mention.
     Rendering,
     /// An invitation to a room (XEP-0045 §7.8, XEP-0249).
     Invitation,
@@ -76,7 +76,7 @@ pub enum Part {
     Tombstone,
     /// A receipt (XEP-0184).
     Receipt,
-    /// Its sender has read up to a message (XEP-0333).
+    /// A chat marker that says that its sender has read up to a certain message (XEP-0333).
     ReadMarker,
     /// Any other chat marker.
     Marker,
@@ -100,11 +100,11 @@ pub enum Part {
     Carbon,
     /// A PubSub event, or a result from an archive.
     Event,
-    /// The time of the first sending (XEP-0203).
+    /// A `<delay/>`, which says when the message was first sent (XEP-0203).
     Delay,
     /// An id of this message, of its author or of another message.
     Label,
-    /// Tells about the content beside it, such as a fallback indication or a nickname.
+    /// Information about the message's other content, such as a fallback indication or a nickname.
     Annotation,
     /// An element that is not in this list.
     Unknown,
@@ -212,8 +212,8 @@ impl Part {
         })
     }
 
-    /// Classifies an offer: it is a call if it has an RTP description. An offer without any application also
-    /// counts as a call, because a needless ring does less harm than a missed call.
+    /// Classifies a Jingle offer: it is a call if it has an RTP description. An offer that names no
+    /// application also counts as a call, because a needless ring does less harm than a missed call.
     fn of_offer(is_rtp: Option<bool>) -> Self {
         if is_rtp == Some(false) { Self::FileOffer } else { Self::CallOffer }
     }

@@ -15,7 +15,7 @@ use crate::description::part::{FALLBACK, Part, REPLY};
 /// The content of XHTML-IM (XEP-0071).
 const XHTML: &str = "http://www.w3.org/1999/xhtml";
 
-/// Begins each message of Off-the-Record, which has its cipher text in the body.
+/// The prefix of an Off-the-Record (OTR) message, whose body is cipher text.
 const OTR: &str = "?OTR";
 
 /// The attributes that make an element a link, or load something.
@@ -25,7 +25,7 @@ const LINK_ATTRIBUTES: [&str; 2] = ["href", "src"];
 const TEXT_ATTRIBUTES: [&str; 8] =
     ["reason", "alt", "title", "label", "desc", "url", "uri", "target"];
 
-/// The attributes that hold namespaces and other names, which look like links.
+/// Attributes whose values can look like links, but are only namespaces or other identifiers.
 const NAME_ATTRIBUTES: [&str; 6] = ["node", "namespace", "ns", "var", "type", "for"];
 
 /// The bodies that a person reads, one for each language. In a reply, the quote for clients that lack
@@ -49,8 +49,8 @@ fn without_quote<'a>(text: Cow<'a, str>, quote: Option<&Range<usize>>) -> Cow<'a
     own.map(|(_, character)| character).collect()
 }
 
-/// The range of the body's characters that quote the message to which this one replies. The quoted message
-/// might have been removed since.
+/// For a reply, returns the range of characters in its body that quote the original message. Callers leave
+/// the quote out, because the original might have been removed since.
 fn quote_of_reply(children: &[impl Inspect]) -> Option<Range<usize>> {
     let fallback = children.iter().find(|child| {
         child.is("fallback", FALLBACK) && child.attribute("for").as_deref() == Some(REPLY)
@@ -60,7 +60,7 @@ fn quote_of_reply(children: &[impl Inspect]) -> Option<Range<usize>> {
     Some(number("start")?..number("end")?)
 }
 
-/// All texts and links that any client may show of these children of a message, in order.
+/// Returns, in order, all texts and links in a message's `children` that any client might show.
 pub fn all_texts(children: &[Element]) -> Vec<String> {
     let mut all = Vec::new();
     for child in children {
@@ -70,7 +70,7 @@ pub fn all_texts(children: &[Element]) -> Vec<String> {
     all
 }
 
-/// The text that stands for a message: its first body, or else its first text.
+/// Returns a message's first body that is not blank, or else the first other text that a client might show.
 pub fn main_text(children: &[Element]) -> Option<String> {
     let bodies = children.iter().filter(|child| child.is("body", CLIENT));
     bodies
@@ -113,8 +113,8 @@ pub fn is_text_attribute(name: &str) -> bool {
     LINK_ATTRIBUTES.contains(&name) || TEXT_ATTRIBUTES.contains(&name)
 }
 
-/// The values that a client may show of an element within `part`. An application may have its links in
-/// any attribute.
+/// Returns the attribute values of `element` that a client might show. `part` classifies the message's child
+/// that contains `element`. In files and unknown content, a link can be in almost any attribute.
 fn shown_attributes(element: &Element, part: Part) -> impl Iterator<Item = &str> {
     let is_shown = move |(name, value): &(&str, &str)| {
         is_text_attribute(name)

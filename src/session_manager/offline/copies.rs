@@ -53,8 +53,8 @@ struct State {
     stage: CopyStage,
     /// The time in the key of the copy's row, in microseconds since 1970. 0 if this node does not know it.
     time: u64,
-    /// The timestamps of further rows for the same message, which can exist after a split. Any of the rows
-    /// might be gone already, so none is removed until the client acknowledges the message.
+    /// The times in the keys of further rows for this message, which can exist after a split. All rows are
+    /// kept until the client acknowledges the message, because any one of them might be gone already.
     other_times: Vec<u64>,
     token: Option<DeliveryToken>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
@@ -110,8 +110,9 @@ impl OfflineCopies {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// Notes that the mailbox has the message `dedup_id` under `time`. Returns `true` if the message is
-    /// already on its way to `client`. The row is then removed when the client acknowledges the message.
+    /// Tells the tracked copy of the message `dedup_id` for `client` that the mailbox has a row with this
+    /// `time`. The row is removed when the client acknowledges the message. Returns `false` if there is no
+    /// such copy, which means that the message is not on its way to `client`.
     pub fn attach(&self, client: &FullJid, dedup_id: DedupId, time: u64) -> bool {
         let copies: Vec<Arc<OfflineCopy>> = match self.0.get(&dedup_id) {
             Some(copies) => copies.iter().filter_map(Weak::upgrade).collect(),
@@ -129,8 +130,7 @@ impl OfflineCopies {
 }
 
 impl OfflineCopy {
-    /// Creates the state of a copy that is about to be stored. `token` is the message's delivery
-    /// token.
+    /// Creates the state of a copy that is about to be stored. `token` is the message's delivery token.
     pub(crate) fn new(
         offline: &Weak<OfflineStore>,
         client: &FullJid,
@@ -168,7 +168,7 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Stored
     }
 
-    /// Whether the home node's answer is still awaited.
+    /// Whether the home node has yet to answer the request to store the copy.
     pub fn is_requested(&self) -> bool {
         self.state.lock().stage == CopyStage::Requested
     }
@@ -287,8 +287,8 @@ impl OfflineCopy {
 
 impl Drop for OfflineCopy {
     /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If the copy is
-    /// on disk, the router fetches it for a session. Otherwise the dropped token makes the router route it
-    /// again.
+    /// on disk, the router fetches it for a session. Otherwise the message's token is dropped, so the router
+    /// routes the message again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

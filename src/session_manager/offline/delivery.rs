@@ -39,8 +39,8 @@ pub const HAND_OUT: Service<OfflinePageRequest, OfflinePage> =
         .deadline(ANSWER_TIME_MAX)
         .repeatable();
 
-/// Asks an account's home node to remove the delivered messages with these keys. A key with the time 0 stands
-/// for the stored message that has the key's deduplication id.
+/// Asks an account's home node to remove the delivered messages with these keys. If the time in a key is 0
+/// (unknown), the home node finds the message by the key's deduplication id.
 pub const DELIVERED: Service<Vec<Vec<u8>>, ()> =
     Service::new(11, "delivered offline messages", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
@@ -50,15 +50,13 @@ pub const DELIVERED: Service<Vec<Vec<u8>>, ()> =
 pub const WITHDRAW: Service<(SessionNumber, Vec<EncodedId>), ()> =
     Service::new(77, "withdrawn offline messages", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Maximum total size of the messages in one answer to a [`HAND_OUT`] request. A larger
-/// message is sent alone.
+/// Maximum total size of the messages in one answer to [`HAND_OUT`]. A larger message is sent alone.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Number of rows that are read at a time to hand out messages.
 const READ_ROWS: usize = 32;
 
-/// Maximum number of entries in the map that counts the failed deliveries of each message. A full
-/// map is cleared.
+/// Maximum number of entries in `OfflineStore::failed_deliveries`. When the map is full, it is cleared.
 const FAILED_DELIVERIES_MAX: usize = 1_000;
 
 /// How long the account's home node may take to answer a request about stored messages.
@@ -128,8 +126,7 @@ impl Drop for OfflineDelivery {
 }
 
 impl OfflineDelivery {
-    /// Removes the message's row, because the client has the message, as far as the server can
-    /// know.
+    /// Removes the message's row, because the client has the message, as far as the server can know.
     pub fn delivered(mut self) {
         self.is_done = true;
         // this fails only when the process ends; then the row stays
@@ -142,8 +139,7 @@ impl OfflineDelivery {
         self.offline.delivering.remove(&self.key);
     }
 
-    /// Notes that the message was written to the client. Its row stays until the client
-    /// acknowledges the message.
+    /// Notes that the message was written to the client. Its row stays until the client acknowledges it.
     pub fn note_written(&self) {
         drop(self.page.lock().take());
     }
@@ -231,8 +227,8 @@ impl OfflineStore {
         });
     }
 
-    /// The nodes at which a client might just have acknowledged messages of this mailbox, except this node
-    /// and the requesting node.
+    /// Returns the nodes whose reports of delivered messages for this mailbox might still be on their way:
+    /// those that have a session of the account or were handed messages. Omits this node and the requester.
     pub fn nodes_with_readers(&self, request: &OfflinePageRequest) -> BTreeSet<NodeId> {
         let entries = self.cluster.tables().sessions.find(&request.account);
         let holders = self.handed_out.holders(&request.account);
@@ -245,7 +241,7 @@ impl OfflineStore {
         nodes
     }
 
-    /// The keys of the waiting messages that have these ids.
+    /// Returns the keys of the messages in the mailbox of `account` that have one of `dedup_ids`.
     pub(super) fn find_waiting(
         &self,
         account: &str,
@@ -257,7 +253,7 @@ impl OfflineStore {
             let (rests, next): (Vec<Vec<u8>>, _) =
                 match self.mailboxes.page(account, &start, READ_ROWS) {
                     Ok(page) => (page.rows.into_iter().map(|(rest, _)| rest).collect(), page.next),
-                    // the mailbox's keys are known even while the database is unreachable
+                    // if the database is unreachable, use the mailbox's keys, which are known without it
                     Err(_) => (self.mailboxes.contents(account)?.into_keys().collect(), None),
                 };
             let all = rests.iter().map(|rest| key_of(account, rest));
@@ -271,7 +267,7 @@ impl OfflineStore {
         Ok(keys)
     }
 
-    /// Replaces each key that has the time 0 by the full key of its message. All keys belong to one account.
+    /// Looks up the full key for each key whose time is 0 (unknown). All keys must belong to one account.
     fn complete_keys(&self, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         let account =
             String::from_utf8_lossy(keys.first().map_or(&[], |key| owner_of(key))).into_owned();
@@ -287,8 +283,8 @@ impl OfflineStore {
     /// Answers a [`DELIVERED`] request.
     pub fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
         let keys = self.complete_keys(keys);
-        // mark the rows before they are removed from disk, because the account's next session may
-        // request them in the meantime
+        // add the keys to `removing` at once, so that the messages are not handed out to the account's next
+        // session while they are still on disk
         for key in &keys {
             self.removing.insert(key.clone());
         }
@@ -322,8 +318,8 @@ impl OfflineStore {
     pub async fn wait_for_sync(&self) -> bool {
         let unsynced = || -> UnsyncedNodes {
             if self.durable.store_error().is_some() {
-                // after a store error, rows from other nodes cannot be stored, so there is nothing
-                // to wait for
+                // after a store error, rows from other nodes cannot be stored, so there is nothing to wait
+                // for
                 return UnsyncedNodes::new();
             }
             let members = self.cluster.members();
@@ -331,7 +327,7 @@ impl OfflineStore {
             let mut unsynced: UnsyncedNodes =
                 others.filter(|(node, _)| !self.durable.has_caught_up_with(*node)).collect_map();
             if !unsynced.is_empty() {
-                // nodes whose clocks differ too much exchange no rows
+                // do not wait for a node whose clock differs too much from ours: it sends us no rows
                 let deviations = self.durable.clock_deviations();
                 unsynced
                     .retain(|node, _| deviations.iter().all(|(deviating, _)| deviating != node));
@@ -393,8 +389,7 @@ impl OfflineStore {
         }
     }
 
-    /// Filters `messages[first..]`: drops the messages that have been deleted from the store since
-    /// they were read.
+    /// Drops from `messages[first..]` the messages that were deleted from the store after they were read.
     fn leave_out_removed(
         &self,
         account: &str,
@@ -441,8 +436,8 @@ pub(super) async fn remove_delivered(
         for key in keys.drain(..) {
             by_owner.entry(owner_of(&key).to_vec()).or_default().push(key);
         }
-        // a task for each account: a slow report must not delay the others, whose accounts might log in again
-        // soon
+        // one task per account, so that a slow request does not delay the removals of other accounts, which
+        // might log in again soon
         for keys in by_owner.into_values() {
             let offline = Arc::clone(&offline);
             spawn(async move { offline.report_delivered(keys).await });

@@ -10,8 +10,7 @@ use dashmap::DashMap;
 /// The stored messages that were handed out to sessions. `S` identifies a session.
 #[derive(Debug)]
 pub(crate) struct HandedOutMessages<S> {
-    /// For each account, the keys of the messages that were handed out, and the session that got
-    /// each message.
+    /// For each account, the keys of the messages that were handed out, and the session that got each.
     accounts: DashMap<Box<str>, HashMap<Vec<u8>, S>>,
 }
 
@@ -54,7 +53,7 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         true
     }
 
-    /// The session of each message of an account that was handed out.
+    /// Returns, for each message of `account` that was handed out, the session that got it.
     pub(super) fn holders(&self, account: &str) -> Vec<S> {
         self.accounts.get(account).map(|all| all.values().copied().collect()).unwrap_or_default()
     }

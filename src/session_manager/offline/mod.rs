@@ -7,8 +7,7 @@
 //! "sending time": when a node first sent the message to the home node. A message is "repeated" if
 //! it is sent again because the home node did not answer.
 //!
-//! `delivery` delivers the messages to a session. The router decides when, and to which
-//! session.
+//! `delivery` delivers the messages to a session. The router decides when, and to which session.
 
 pub mod copies;
 pub mod delivery;
@@ -54,12 +53,10 @@ use crate::session_ref::SessionRef;
 /// Maximum number of messages that are stored or removed in one transaction.
 pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 
-/// Maximum total size of the messages that are stored in one transaction. A larger message is
-/// stored alone.
+/// Maximum total size of the messages that are stored in one transaction. A larger message is stored alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured
-/// default.
+/// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured default.
 ///
 /// A wrong clock must not disturb the order of the messages. So `time_for` places a message last if its
 /// sending time is more than this far in the future, or this far before the latest stored message.
@@ -68,8 +65,8 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// different nodes set the two sending times.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// If the last sending time is further ahead than this, in microseconds, it dates from before a clock
-/// correction. No home node would use such a time, so later sending times need not exceed it.
+/// Sending times normally only increase. But if the last one is more than this many microseconds in the
+/// future, the clock has been set back. No home node would use such a time, so they restart from the present.
 const SENT_AHEAD_MAX: u64 = 1_000_000;
 
 /// A repeated message is ordered by its sending time only if it is less than this much older than the latest
@@ -109,7 +106,7 @@ pub struct OfflineStore {
     pub mailboxes: Arc<Mailboxes>,
     /// Used for quotas, because contacts get more space than other senders.
     contacts: Arc<ContactStore>,
-    /// The domains of rooms. Used for quotas, because each group has a quota of its own.
+    /// The domains of rooms. Used for quotas, because each room that an account subscribes to has its own.
     muc_domains: DomainSet,
     /// Quotas of the accounts whose home node is this node.
     pub(super) quotas: OfflineQuotas,
@@ -117,8 +114,7 @@ pub struct OfflineStore {
     pub(super) handed_out: HandedOutMessages<SessionRef>,
     /// Keys of delivered messages that are being removed. Used at the home node.
     pub(super) removing: DashSet<Vec<u8>>,
-    /// Delays handing out messages until this node has received the rows of the other nodes. Used
-    /// at the home node.
+    /// Delays handing out messages until this node has the rows of the other nodes. Used at the home node.
     pub(super) sync_wait: SyncWait,
     /// Tracks the offline copies of messages that were written to clients of this node but are not
     /// acknowledged yet.
@@ -151,8 +147,8 @@ pub struct OfflineMessage {
     pub time: u64,
     /// Whether another home node may have stored the message already.
     pub is_repeated: bool,
-    /// Set if the message comes back from a session's queue: its time in the archive. The message is ordered
-    /// by this time, however old it is.
+    /// The message's time in the archive, in microseconds since 1970. Set only if the message comes back from
+    /// a session's queue. It is then ordered by this time, however old it is.
     pub archived_at: Option<u64>,
 }
 
@@ -197,8 +193,7 @@ impl OfflineStore {
         config: &Config,
         recovery: RecoverySender,
     ) -> Arc<Self> {
-        // the channel needs no limit, because it holds at most the messages that are being
-        // delivered
+        // the channel needs no limit, because it holds at most the messages that are being delivered
         let (removals, delivered) = mpsc::unbounded_channel();
         let offline = Arc::new_cyclic(|me| Self {
             me: Weak::clone(me),
@@ -267,7 +262,7 @@ impl OfflineStore {
                     self.handed_out.assign(account.as_str(), keys.iter().cloned(), holder);
                 }
                 if let Err(error) = self.mailboxes.put(account.as_str(), &entries).await {
-                    // remove the holder's records here, because no removal of these rows will do so
+                    // undo `assign`, because no later removal of these rows will delete its records
                     keys.iter().for_each(|key| self.handed_out.forget(account.as_str(), key));
                     // it is unknown how much was stored, so the next call counts the usage again
                     result.failed = Some(error);
@@ -334,9 +329,9 @@ impl OfflineStore {
         batch
     }
 
-    /// The time for the key of a message that comes back from a session: its archive time, or the next free
-    /// time. A key that the mailbox already knows is skipped, because its earlier removal would win against
-    /// the new row.
+    /// Chooses the time in the key of a message that comes back from a session's queue: its archive time. If
+    /// the mailbox has or had that key, the next unused time is taken, because the tombstone of a removed row
+    /// would win against the new row.
     fn former_place(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         (message.archived_at?..u64::MAX).find(|time| {
             let key = message_key(account, *time, message.dedup_id);
@@ -369,7 +364,7 @@ impl OfflineStore {
         DeliveryToken::new(Duty::OfflineCopy(copy))
     }
 
-    /// Takes messages that the mailbox has refused or deleted out of the queues of sleeping sessions.
+    /// Tells the account's sleeping sessions to drop the messages that the mailbox has refused or deleted.
     pub fn withdraw(&self, account: &str, dedup_ids: Vec<EncodedId>) {
         for entry in self.cluster.tables().sessions.find(account) {
             if entry.row.flags & RESUMABLE != 0 && !dedup_ids.is_empty() {
@@ -389,15 +384,14 @@ impl OfflineStore {
     /// Queues the removal of a stored message that a client has received. This may be called while
     /// the message is still being written to disk.
     pub(super) fn remove_later(&self, key: Vec<u8>) {
-        // the account's next session on this node may be handed the row before it is removed
+        // until the row is removed, keep this node from delivering it to the account's next session
         self.delivering.insert(key.clone());
         // this fails only when the process ends; then the row stays
         let _ = self.removals.send(key);
     }
 
-    /// The time in the key of a message that was stored before, even if it has been removed since. Also
-    /// `None` if the store cannot be read, so that the message is stored again: a duplicate is better than a
-    /// loss.
+    /// If `message` was stored before, returns the time in its key, even if the row has been removed since.
+    /// Returns `None` if the store cannot be read, so that the message is stored again rather than lost.
     fn stored_time(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         if message.time == 0 {
             return None;
@@ -439,8 +433,7 @@ impl OfflineStore {
                 senders.quota_owner(self, Stanza::parse_bytes(message).ok().as_ref())?;
             usage.add(quota_owner, size, time_of(&rest).unwrap_or(0));
         }
-        // the home node may have assigned the latest time, in place of the time at which the
-        // message was sent
+        // the rows do not show whether a home node has assigned the latest time, so assume that it has
         usage.latest_assigned = usage.latest;
         Ok(usage)
     }
@@ -512,7 +505,7 @@ impl OfflineStore {
                 rows.iter().take_while(|(rest, _)| time_of(rest).is_none_or(|time| time < before));
             let keys: Vec<_> = old.map(|(rest, _)| key_of(account.as_str(), rest)).collect();
             match next {
-                // removed rows stay for a while as tombstones
+                // a page can be empty although more rows follow, because it may cover only tombstones
                 Some(next) if rows.is_empty() => from = next,
                 _ => {
                     self.delete(account, &keys).await?;
@@ -551,9 +544,9 @@ impl<'a> SenderQuotas<'a> {
         Self { account, cache: HashMap::new() }
     }
 
-    /// Returns the quota that a message counts against. A contact or a group of the account has its
-    /// own quota. Other senders ("strangers") share one quota per domain. A message without a
-    /// sender counts as coming from a stranger in the account's domain.
+    /// Returns the quota that a message counts against. Each contact and each subscribed room has its own
+    /// quota. Other senders ("strangers") share one quota per domain. A message without a sender counts as
+    /// coming from a stranger in the account's domain.
     ///
     /// # Errors
     /// [`StoreError`] if the contact cannot be read.
@@ -565,8 +558,8 @@ impl<'a> SenderQuotas<'a> {
         let Some((sender, message)) = message.and_then(|it| Some((it.from.as_ref()?, it))) else {
             return Ok(QuotaOwner::Strangers(self.account.domain().into()));
         };
-        // only events count against a group's quota, because only subscribers get them; any user can make a
-        // room send an invitation
+        // Only events count against a room's own quota, because only its subscribers get them. Invitations do
+        // not count, because any user can make a room send one.
         if sender.resource().is_none()
             && store.muc_domains.contains(sender.domain())
             && message.payload.starts_with(b"<event ")
@@ -594,7 +587,8 @@ impl<'a> SenderQuotas<'a> {
     }
 }
 
-/// Adds to `cost` the row of a message for `account` whose content and attributes have this size.
+/// Adds to `cost` the cost of storing one offline message for `account`. `message_bytes` is the size of the
+/// message's content and attributes.
 pub fn with_offline_row(cost: Cost, account: &str, message_bytes: usize) -> Cost {
     /// The tags of a message, and its `<delay/>`. An estimate.
     const TAGS_BYTES: usize = 150;

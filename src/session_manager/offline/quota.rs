@@ -1,11 +1,11 @@
 //! Quotas of the offline store. The account's home node counts how much is stored for the account, in total
 //! and by sender, and decides whether another message fits.
 //!
-//! A sender may use only a share of the space that other senders leave free, so there is always
-//! space for another sender. A "stranger" is a sender who is not a contact of the account. All
-//! strangers from one domain count as one sender, because one person can easily register many
-//! accounts. All strangers together may use half of the account's space, and all guests a quarter.
-//! The groups without an archive that the account subscribes to may use another half.
+//! A sender may use only a share of the space that other senders leave free, so there is always space for
+//! another sender. A "stranger" is a sender who is not a contact of the account. All strangers from one
+//! domain count as one sender, because one person can easily register many accounts. All strangers together
+//! may use half of the account's space, and all guests a quarter. Rooms without an archive that the account
+//! subscribes to ("groups") may together use half too.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -22,9 +22,9 @@ use crate::config::Config;
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Counting reads all messages of an account. So a count of at least this many messages is cached for
-/// `LARGE_COUNT_TIME_MAX`. After `COUNT_TIME_MAX`, such a count is used only to accept a message, never to
-/// refuse one, because it misses the changes made by other nodes. Unmeasured defaults.
+/// A count of at least this many messages is cached longer, for `LARGE_COUNT_TIME_MAX`, because counting
+/// reads all messages of the account. Once older than `COUNT_TIME_MAX`, the count can miss changes made by
+/// other nodes, so it is used only to accept a message, never to refuse one. Unmeasured defaults.
 const LARGE_COUNT_MIN: usize = 16;
 const LARGE_COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 
@@ -104,8 +104,7 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The timestamp of the newest stored message, in microseconds since 1970.
     pub latest: u64,
-    /// The latest timestamp that the home node itself has assigned to a message, in microseconds
-    /// since 1970.
+    /// The latest timestamp that the home node itself has assigned to a message, in microseconds since 1970.
     ///
     /// A message is normally stored under the time at which it was sent. If the message arrives
     /// very late, for example, the home node assigns the current time instead. All following
@@ -145,8 +144,7 @@ impl OfflineUsage {
     }
 }
 
-/// The limits of the offline store, and how much is stored for the accounts whose home node is this
-/// node.
+/// The limits of the offline store, and how much is stored for the accounts whose home node is this node.
 #[derive(Debug)]
 pub struct OfflineQuotas {
     limit: Amount,
@@ -183,9 +181,9 @@ impl OfflineQuotas {
         }
     }
 
-    /// Takes an account's usage (how much is stored for it) out of the cache. If it is not cached, `count`
-    /// computes it. The caller must return the updated usage with [`Self::put_back`]. An old usage is counted
-    /// again unless `admits` says that the new messages fit.
+    /// Takes an account's usage (how much is stored for it) out of the cache, or computes it with `count`. A
+    /// cached usage that is older than `COUNT_TIME_MAX` is used only if `admits` says that the new messages
+    /// fit. The caller must return the updated usage with [`Self::put_back`].
     ///
     /// The cache stays correct for two reasons. Only the home node stores messages, one call at a
     /// time. And every removal of messages calls [`Self::invalidate`].
@@ -214,8 +212,7 @@ impl OfflineQuotas {
         count()
     }
 
-    /// Drops all cached counts. Called when home nodes change, because other nodes might have stored
-    /// messages.
+    /// Drops all cached counts. Called when home nodes change, as other nodes might have stored messages.
     pub fn clear(&self) {
         self.cached.clear();
     }

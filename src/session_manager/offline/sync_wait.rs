@@ -25,9 +25,9 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// This is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Replaces [`NODE_TIME_MAX`] while rows keep arriving, that is, if the last rows came within that time. Rows
-/// arrive in no order, so an incomplete fetch leaves gaps among the messages. The wait still needs a limit,
-/// because sessions hold back new messages meanwhile. This is an unmeasured default.
+/// Replaces [`NODE_TIME_MAX`] while rows keep arriving, which means that the last rows came less than
+/// `NODE_TIME_MAX` ago. Rows arrive in no order, so giving up early leaves gaps among the messages. The wait
+/// still needs a limit, because sessions hold back new messages meanwhile. This is an unmeasured default.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.
@@ -40,8 +40,8 @@ pub(crate) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 /// Tracks how long this node has been waiting for the rows of each other node.
 #[derive(Debug, Default)]
 pub(crate) struct SyncWait {
-    /// For each node whose rows are missing, its number in `UnsyncedNodes` and the start of the wait. If the
-    /// node rejoins the cluster, the number changes and the wait begins anew.
+    /// For each node whose rows are missing: its `ClusterMember::arrival`, and when the wait began. If the
+    /// node rejoins the cluster, `arrival` changes and the wait begins anew.
     since: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
 }
 

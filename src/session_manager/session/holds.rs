@@ -23,11 +23,11 @@ use crate::delivery_token::DeliveryToken;
 use crate::stream_life::StreamEvent;
 use crate::written_stanza::{behind_tag, written_attribute, written_sender};
 
-/// The ids of the held messages that the client has missed, each with its source. They wait for the end of a
-/// round. No other lock is taken while this one is held.
+/// The ids of the missed messages that are held back until a round of catching up ends, each with the place
+/// where it was found. No other lock is taken while this one is held.
 pub(super) type MissedMessages = Mutex<Vec<(DedupId, Source)>>;
 
-/// The holds of one session, with the parts of the session that they use.
+/// A view of the parts of a session that are needed to hold stanzas back and to release them.
 #[derive(Debug)]
 pub struct Holds<'a> {
     pub(super) missed: &'a MissedMessages,
@@ -65,8 +65,8 @@ impl Holds<'_> {
         self.stream.apply(StreamEvent::AwaitRound(now));
     }
 
-    /// Ends the hold for a round. The missed messages go first, in the order of their archives. See
-    /// [`StreamEvent::EndRound`].
+    /// Ends the hold for the round of catching up that began at `begin`. The missed messages are released
+    /// first, in the order of their archives. See [`StreamEvent::EndRound`].
     pub fn end_round_hold(&self, begin: Instant) {
         let _no_writes = self.csi_buffer.lock();
         if !self.stream.apply(StreamEvent::EndRound(begin)) {
@@ -75,7 +75,7 @@ impl Holds<'_> {
         let missed = std::mem::take(&mut *self.missed.lock());
         self.outbox.reorder_held(|items| {
             let mirror = self.stream.mirror();
-            // sort only if the copy has as many held stanzas as the outbox; they differ during a handover
+            // sort only if the copy can be sorted alike; during a handover it has other held stanzas
             if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
                 && let Some(order) = archive_order::restore_missed(items, &missed)
                 && let Some(mirror) = mirror
@@ -86,8 +86,8 @@ impl Holds<'_> {
         drop(self.guard_of_hold());
     }
 
-    /// Releases the missed messages that are older than `stored`, so that `stored` does not overtake
-    /// them. Call this before `stored` is written from the mailbox, where it has the time `micros`.
+    /// Call this before writing the message `stored` from the mailbox, where it has the time `micros`.
+    /// Releases the missed messages that are older, so that `stored` does not overtake them.
     pub fn release_before(&self, stored: &[u8], micros: u64) {
         let _no_writes = self.csi_buffer.lock();
         if self.stream.is_in_handover() || self.stream.awaited_round().is_some() {
@@ -96,14 +96,13 @@ impl Holds<'_> {
         // prefer the time in the archive id, because the mailbox may have given the message a later one
         let micros = archive_order::place_of(stored).map_or(micros, |(_, time)| time);
         let is_older = |held: &[u8]| {
-            // a message counts as missed only if this server or its archive has stamped it, and not its
-            // sender
+            // a held message counts as missed only if its `<delay/>` is from this server or its archive
             let archive = archive_order::place_of(held).map(|(by, _)| by);
             stampers(held).any(|from| from == self.jid.domain().as_bytes() || archive == Some(from))
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
         };
-        // the mailbox cannot have stanzas of other kinds, such as events, so they are released with the older
-        // messages
+        // Held stanzas that a mailbox never stores, such as events, need not wait for it. They are released
+        // too if an older message follows them.
         let may_be_stored = |held: &OutboxItem<DeliveryToken>| {
             held.class.is_message()
                 && !matches!(written_attribute(&held.bytes, b" type='"), b"groupchat" | b"headline")
@@ -121,7 +120,7 @@ impl Holds<'_> {
         self.outbox.release_while(|_| due_count.replace(due_count.get().saturating_sub(1)) > 0);
     }
 
-    /// The time of the oldest message that is held back and is in the archive of `owner`.
+    /// Returns the earliest archive time among the held messages that are in the archive of `owner`.
     pub fn oldest_held_micros(&self, owner: &str) -> Option<u64> {
         let mut oldest = None;
         self.outbox.reorder_held(|items| {
@@ -244,8 +243,8 @@ impl Holds<'_> {
                 self.note_missed(item, dedup_id, source);
                 HoldRule::Always(flow_of(&item.bytes))
             }
-            // the `<fin/>` of an archive page must follow the results, which are held if they also came as
-            // new stanzas
+            // The `<fin/>` of an archive page must not overtake the page's results. These are held back if
+            // they have also arrived as new stanzas.
             Some(_) if item.class.is_iq() && is_page_end(&item.bytes) => {
                 match self.hold_rule(item) {
                     HoldRule::Always(flow) => HoldRule::BehindFlow(flow),
@@ -256,11 +255,11 @@ impl Holds<'_> {
         }
     }
 
-    /// Notes that a message that the session already has is offered again, as a missed one.
+    /// Handles a missed message that turns out to be a duplicate of one that the session already has.
     pub(super) fn note_repetition(&self, dedup_id: DedupId, source: Option<Source>) {
         if let Some(source @ (Source::Queue | Source::BehindGap(_))) = source {
-            // prefer the earlier source: a message that precedes the gap has been recorded as `BehindGap` if
-            // the session already knew of the gap when the message first arrived
+            // Keep the source that sorts first. A message from before the gap in an inherited queue is
+            // wrongly recorded as `BehindGap` if the session already knew of the gap when it first arrived.
             let mut missed = self.missed.lock();
             let known = missed
                 .iter_mut()
@@ -272,7 +271,7 @@ impl Holds<'_> {
         self.release_repetition(dedup_id);
     }
 
-    /// Sorts held stanzas that leave the session during a round, as the end of the round would sort them.
+    /// Sorts `held_back` as the end of a round would. Used for stanzas that leave the session in mid-round.
     pub(super) fn restore_order(&self, held_back: &mut Vec<OutboxItem<DeliveryToken>>) {
         let missed = self.missed.lock();
         if !missed.is_empty() {
@@ -312,8 +311,8 @@ pub(super) fn stamp_late(
     }
 }
 
-/// A [`MessageHold`] for the time in which earlier stanzas may still be in another session. It holds
-/// back presence and roster pushes too.
+/// A [`MessageHold`] that lasts while another session of the stream might still have earlier stanzas. It
+/// holds back presence and roster pushes too.
 #[derive(Debug)]
 #[must_use]
 pub struct GapHold {
@@ -335,7 +334,7 @@ impl Drop for GapHold {
     }
 }
 
-/// The flow of a [`HoldRule`] for `stanza`. The stanzas of all resources of a bare JID share one flow.
+/// Returns the flow of `stanza` for a [`HoldRule`]: a hash of its sender's bare JID.
 fn flow_of(stanza: &[u8]) -> u64 {
     let mut flow = DefaultHasher::new();
     written_sender(stanza).hash(&mut flow);

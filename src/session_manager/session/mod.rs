@@ -52,13 +52,12 @@ use crate::stream_life::{StreamEvent, StreamFacts};
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 use crate::written_stanza::{behind_tag, is_answer_or_push, written_attribute, written_sender};
 
-/// How far a round of catching up can look back from the moment at which a loss is noticed. It covers the
-/// time until a silent node is given up, plus a margin of 10 s before that node was last heard. This is an
-/// unmeasured default.
+/// How far back a round of catching up reads, from the moment at which a node's loss is noticed. This covers
+/// the time until a silent node is given up, and 10 s before the node was last heard. This is an unmeasured
+/// default.
 const LOOK_BACK_MILLIS_MAX: u64 = 30_000;
 
-/// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
-/// §2.2).
+/// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121 §2.2).
 pub const INTERESTED: u8 = 1;
 
 /// Flag of a session row: the client wants carbon copies of its account's messages (XEP-0280).
@@ -67,8 +66,7 @@ pub const CARBONS: u8 = 2;
 /// Flag of a session row: the client has requested the block list and gets its changes (XEP-0191).
 pub const BLOCKING: u8 = 4;
 
-/// Flag of a session row: the connection is lost, and the client may resume the stream (XEP-0198
-/// §5).
+/// Flag of a session row: the connection is lost, and the client may resume the stream (XEP-0198 §5).
 ///
 /// While the account has no connected client that accepts messages, a message for this session goes
 /// to the mailbox as well. This applies only to the kinds of messages that the store keeps.
@@ -81,8 +79,7 @@ pub const CONTINUED: u8 = 32;
 /// Flag of a session row: the client has queried its archive, so it recognises messages by their ids.
 pub const READS_ARCHIVE: u8 = 64;
 
-/// Flag of a session row: the client follows its bookmarks, so it enters its rooms and reads their
-/// archives itself.
+/// Flag of a session row: the client enters its bookmarked rooms and reads their archives by itself.
 pub const ENTERS_ROOMS: u8 = 128;
 
 /// Maximum number of recipients, and of senders, of directed presence that a session remembers. At the limit,
@@ -112,8 +109,8 @@ pub struct BoundSession {
     /// The state of the client's stream in this session.
     pub stream: SessionStream,
     presence: SessionPresence,
-    /// Deduplication ids of the messages that this session has received. Only the mirror is called
-    /// while this lock is held.
+    /// Deduplication ids of the messages that this session has received. While this lock is held, no other
+    /// lock is taken except the mirror's.
     dedup_window: Mutex<DedupWindow>,
     /// The PEP nodes whose events the client wants. While this lock is held, no other lock is
     /// taken, except to write to the session.
@@ -124,7 +121,7 @@ pub struct BoundSession {
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
     follows_failed_resumption: AtomicBool,
-    /// Number of the client's changes of its account that this node's disk may not have yet.
+    /// How many changes the client has made to its account that might not be on this node's disk yet.
     pending_changes: AtomicU32,
     ended_copy: OnceLock<Arc<EndedCopy>>,
     missed: MissedMessages,
@@ -134,7 +131,7 @@ pub struct BoundSession {
 
 impl Drop for BoundSession {
     fn drop(&mut self) {
-        // end the hold, because after a failed resumption the connection goes on using the outbox
+        // end any hold for a round: after a failed resumption, the connection goes on using this outbox
         if self.stream.awaited_round().is_some() {
             self.outbox.release();
         }
@@ -175,8 +172,8 @@ impl BoundSession {
         }
     }
 
-    /// Gives the session a resumable stream, and makes `mirror` follow its outbox. The client counts the
-    /// stanzas that follow the element `enabled`. If `enabled` is `None`, the client counts all queued
+    /// Makes the session resumable, and attaches `mirror` to its outbox. `enabled` is the `<enabled/>`
+    /// element to queue: the client counts only the stanzas after it. With `None`, it counts all queued
     /// stanzas.
     pub fn begin_stream(
         &self,
@@ -195,7 +192,7 @@ impl BoundSession {
         self.outbox.remove_tap();
     }
 
-    /// What keeps the copy of the session current. `None` if the stream cannot be resumed.
+    /// Returns the mirror, which keeps the session's copy current. `None` if the stream cannot be resumed.
     pub fn mirror(&self) -> Option<&Arc<SessionMirror>> {
         self.stream.mirror()
     }
@@ -210,16 +207,16 @@ impl BoundSession {
         *self.stream.described(&self.address) = address;
     }
 
-    /// Whether extensions such as push notifications were already told of the queue of this sleeping
-    /// client. The caller must then report each new message to them.
+    /// Whether extensions such as push notifications were already told which messages are queued for this
+    /// sleeping client. If so, the caller must report each new message to these extensions.
     pub fn has_reported_queue(&self) -> bool {
         let is_disconnected = self.csi_buffer.lock().state == CsiState::Disconnected;
         self.stream.was_notified()
             || is_disconnected && self.stream.facts(|facts| facts.is_recorded) == Some(true)
     }
 
-    /// Keeps the session's copy on the backup node until its messages are safe. For a session that ends
-    /// without a successor.
+    /// Keeps the session's copy on the backup node until its queued messages are safe elsewhere. Call this
+    /// when the session ends without a successor.
     pub fn keep_copy(&self, all: &Arc<EndedCopies>) {
         if let Some(link) = self.mirror().and_then(|mirror| mirror.leave_copy()) {
             self.ended_copy
@@ -239,15 +236,14 @@ impl BoundSession {
         self.row.lock().flags & DISCONNECTED != 0
     }
 
-    /// Records that the session has received all stanzas with this deduplication id, and tells the backup
-    /// node.
+    /// Records that the session has received all stanzas with this id, and tells the backup node.
     pub fn note_seen(&self, dedup_id: DedupId) {
         if self.remember(dedup_id) {
             self.stream.record(SessionStep::Seen(Some(dedup_id)));
         }
     }
 
-    /// Remembers an IQ from the copy of a lost node's session, because its sender may send it again.
+    /// Remembers an IQ that was taken from a lost session's copy, so that a repetition can be recognised.
     pub fn note_from_copy(&self, stanza: &[u8]) {
         if let Some(id) = self.id_of_copied_iq(stanza) {
             self.remember(id);
@@ -259,8 +255,8 @@ impl BoundSession {
         self.id_of_copied_iq(stanza).is_some_and(|id| self.dedup_window().contains(id))
     }
 
-    /// Derives an id from the bytes of an IQ and the number of this session. A successor derives another id,
-    /// because it might get an equal IQ much later, which is no repetition.
+    /// Derives an id from the bytes of an IQ and this session's number. The number makes the id invalid in a
+    /// successor, which might get an identical but new IQ much later.
     fn id_of_copied_iq(&self, stanza: &[u8]) -> Option<DedupId> {
         StanzaClass::of(stanza)
             .is_iq()
@@ -302,8 +298,8 @@ impl BoundSession {
         [dedup_id, dedup_id.carbon()].into_iter().find(|id| window.contains(*id))
     }
 
-    /// Drops the messages with these ids from the queue of a sleeping client, if they were also put
-    /// into the mailbox. Returns their number.
+    /// Drops the messages with these ids from a sleeping client's queue, but only those that have a copy in
+    /// the mailbox. Returns the number of dropped messages.
     pub fn withdraw(&self, dedup_ids: &HashSet<DedupId>) -> usize {
         let csi_buffer = self.csi_buffer.lock();
         let mirror = self.mirror().filter(|_| csi_buffer.state == CsiState::Disconnected);
@@ -324,7 +320,7 @@ impl BoundSession {
         count
     }
 
-    /// The remembered ids of the messages that the client has acknowledged.
+    /// Returns the ids in the deduplication window whose messages the client has acknowledged.
     pub fn delivered_ids(&self) -> Vec<EncodedId> {
         let ids = self.dedup_window().dedup_ids();
         let queued = self.queued_ids();
@@ -347,8 +343,7 @@ impl BoundSession {
         self.stream.record(SessionStep::ForgetSeen);
     }
 
-    /// The session's current row in the session table. Other nodes may not have received its last
-    /// change yet.
+    /// The session's current row in the session table. Other nodes might not have its last change yet.
     pub fn row(&self) -> SessionRow {
         self.row.lock().clone()
     }
@@ -358,8 +353,7 @@ impl BoundSession {
         self.row.lock().priority.is_some()
     }
 
-    /// Changes the session's row and returns the new one, which the caller must send to the other
-    /// nodes.
+    /// Changes the session's row and returns the new one, which the caller must send to the other nodes.
     pub fn change(&self, change: impl FnOnce(&mut SessionRow)) -> SessionRow {
         let mut row = self.row.lock();
         change(&mut row);
@@ -386,7 +380,7 @@ impl BoundSession {
         self.stream.described(&self.presence.lost_sessions)
     }
 
-    /// What the client was shown of its roster. Empty if another session may have served its stream.
+    /// Returns the roster as this client was shown it. Empty if the stream was or is in another session too.
     pub fn shown_roster(&self) -> ShownRoster {
         let is_shared = self.row.lock().flags & CONTINUED != 0;
         if is_shared || self.stream.is_handed_over() {
@@ -406,14 +400,14 @@ impl BoundSession {
         self.stream.described(&self.pep_interests)
     }
 
-    /// The issuer of delivery tokens for a client without stream management. The first call creates it with
+    /// Returns the `ClientTokens` of a client without stream management. The first call creates them by
     /// `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
 
-    /// When the client logged in, in milliseconds since 1970. A resumable stream has that time in its id. If
-    /// there is no such id, the result is when this session was created.
+    /// Returns when the client logged in, in milliseconds since 1970. The time is read from the stream's
+    /// resumption id. Without such an id, the result is the time at which this session was created.
     pub fn login_millis(&self) -> u64 {
         let age = u64::try_from(self.age().as_millis()).unwrap_or(u64::MAX);
         let bound = now_millis().saturating_sub(age);
@@ -455,7 +449,7 @@ impl BoundSession {
         self.stream.life_changed.notify_waiters();
     }
 
-    /// Waits until [`Self::has_pending_change`] is false. A query of the archive counts as a change.
+    /// Waits until [`Self::has_pending_change`] is false. This also waits for the client's archive queries.
     pub async fn wait_for_changes(&self) {
         self.stream.wait_for(|_| !self.has_pending_change()).await;
     }
@@ -477,8 +471,8 @@ impl BoundSession {
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id.is_some_and(|id| self.dedup_window().contains(id)) {
-            // count the duplicate as written now, so that a fetch from the mailbox does not wait for the
-            // backup node
+            // mark the duplicate as written at once: a fetch from the mailbox waits for this mark, and must
+            // not be delayed by the backup node
             token.note_written();
             if matches!(token.duty(), Some(Duty::OfflineCopy(_))) {
                 // the mailbox keeps its row until the client acknowledges the message that arrived first
@@ -498,8 +492,8 @@ impl BoundSession {
         {
             self.note_seen(fetched);
         }
-        // Lateness is judged by cluster time, so that a fast local clock makes no message late. After a
-        // standstill, cluster time can lag, so every message is checked then.
+        // Check for lateness by cluster time first, so that a fast local clock makes no message late. Skip
+        // this check after a standstill, because cluster time can lag then.
         let may_be_late = |durable: &DurableTables| {
             is_late_at(&bytes, dedup_id, || durable.cluster_time_millis())
                 || durable.cluster().standstill.is_unsettled()
@@ -523,8 +517,8 @@ impl BoundSession {
         result
     }
 
-    /// Stamps `message` if it is late, and then also the queued messages of its sender that have become
-    /// late. Without a stamp, a client would date them by their arrival, and show them behind
+    /// Adds a `<delay/>` to `message` if it is late, and then also to the late messages of the same sender
+    /// that are already queued. Otherwise a client would date those by their arrival, and show them after
     /// `message`.
     fn stamp_with_earlier(
         &self,
@@ -533,7 +527,7 @@ impl BoundSession {
         csi_buffer: &CsiBuffer,
     ) {
         let domain = self.jid.domain();
-        // the queue of a sleeping client is stamped at its resumption
+        // a sleeping client's earlier messages get their stamps later, when it resumes
         if !stamp_if_late(message, dedup_id, domain) || csi_buffer.state == CsiState::Disconnected {
             return;
         }
@@ -605,7 +599,7 @@ impl BoundSession {
         Ok(unread.map_or(SessionWriteOutcome::Written, SessionWriteOutcome::AwaitsResumption))
     }
 
-    /// Ends `token` when the backup node has what is queued, or at once if there is no such node.
+    /// Ends `token` once the backup node has all stanzas queued so far, or at once without a backup node.
     pub fn forward_when_mirrored(&self, token: DeliveryToken) {
         match self.mirror() {
             Some(mirror) if token.duty().is_some() => mirror.forward_when_mirrored(token),
@@ -652,14 +646,14 @@ impl BoundSession {
         Holds { missed, jid, outbox, stream, csi_buffer }
     }
 
-    /// Queues a stanza that must wait until all holds have ended, such as a stanza that the predecessor had
-    /// held back. Later stanzas of the same sender wait behind it, except that the server's answers can
-    /// overtake the server's pings.
+    /// Queues a stanza that must wait until all holds have ended, such as one that the predecessor had held
+    /// back. Later stanzas of the same sender wait behind it. Exception: if it is an IQ from the server, such
+    /// as a ping, the server's later answers do not wait.
     pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: Option<DedupId>) {
         self.holds().hold_again(item, dedup_id, || self.adopted_stamp());
     }
 
-    /// Stamps the messages that have become late while the connection has written nothing.
+    /// Adds a `<delay/>` to the queued messages that have become late while the connection was not writing.
     pub fn stamp_waiting(&self) {
         self.outbox.change_ready(|items| stamp_late(items, self.mirror(), &self.jid));
     }
@@ -717,15 +711,14 @@ impl BoundSession {
         dedup_id: Option<DedupId>,
         stamp: u64,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        // behind a gap, a stanza that was on its way to the lost node is sorted after the stanzas that the
-        // lost node had held back
+        // If the lost session's queue had a gap, this stanza belongs after the gap. It was still on its way
+        // to the lost node, so it is sorted after the stanzas that the lost node had held back.
         let is_later = self.stream.is_behind_gap() && self.stream.is_being_adopted();
         let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
         self.queue_missed(item, dedup_id, Some(source))
     }
 
-    /// The bind stamp of the lost session from whose copy this session was made. An adopted session has that
-    /// stamp plus 1.
+    /// Returns the bind stamp of the lost session from whose copy this one was made: its own stamp minus 1.
     pub fn adopted_stamp(&self) -> u64 {
         self.row.lock().bound.saturating_sub(1)
     }
@@ -777,8 +770,8 @@ impl BoundSession {
         source: Option<Source>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let csi_buffer = self.csi_buffer.lock();
-        // only messages are checked for duplicates, because a component's answer has the deduplication id of
-        // its request
+        // only messages are checked for duplicates, because a component's answer to an IQ reuses the
+        // deduplication id of that IQ, and is no duplicate
         let dedup_id = dedup_id.filter(|_| item.class.is_message());
         if let Some(dedup_id) = dedup_id
             && self.dedup_window().contains(dedup_id)
@@ -819,8 +812,8 @@ impl BoundSession {
         self.outbox.put_back(items);
     }
 
-    /// Of the undelivered `items`, returns the stanzas that may go to another session. Messages get
-    /// their deduplication ids, by which the client's next session recognises them.
+    /// Filters the undelivered `items`, and returns the stanzas that may go to another session. Adds the
+    /// deduplication id to each message, so that the client's next session can recognise it.
     pub fn leftovers(
         &self,
         mut items: Vec<OutboxItem<DeliveryToken>>,
@@ -829,8 +822,8 @@ impl BoundSession {
         if let Some(mirror) = self.mirror() {
             mirror.add_dedup_ids(items.iter_mut());
         }
-        // forget their ids: the lingering row of a lost node can route them back to this session, which must
-        // not drop them as duplicates
+        // Forget the ids of these stanzas. If they are routed to a lost node's lingering session, they can
+        // come back to this session, which must not drop them as duplicates.
         self.dedup_window().remove_all(items.iter().filter_map(|item| item.token.dedup_id()));
         let account = self.jid.as_jid().bare_str();
         for item in items.extract_if(.., |item| is_answer_or_push(&item.bytes, account)) {
@@ -886,8 +879,8 @@ impl BoundSession {
 }
 
 /// Derives an id from the content of an IQ or a subscription stanza, because these have no deduplication id
-/// in a queue. Equal stanzas get the same id, so it is used only to tell which stanzas a lost node has
-/// already handed over.
+/// in a queue. Two separate stanzas with equal content get the same id. So the id is used only to tell which
+/// stanzas a lost node has already handed over.
 pub fn content_id(stanza: &[u8]) -> Option<DedupId> {
     let class = StanzaClass::of(stanza);
     let is_subscription = class.is_presence()
@@ -895,7 +888,7 @@ pub fn content_id(stanza: &[u8]) -> Option<DedupId> {
     (is_subscription || class.is_iq()).then(|| DedupId::of_content(stanza))
 }
 
-/// Whether a stanza may be a reason to wake a disconnected client: a message, or a call's request.
+/// Whether a stanza can be a reason to wake a disconnected client: it is a message or a Jingle request.
 pub fn may_wake(stanza: &[u8]) -> bool {
     StanzaClass::of(stanza).is_message()
         || is_iq_set(stanza) && memchr::memmem::find(stanza, JINGLE.as_bytes()).is_some()
@@ -906,9 +899,8 @@ fn is_iq_set(stanza: &[u8]) -> bool {
     written_attribute(stanza, b" type='") == b"set"
 }
 
-/// For a result of an archive query, returns the id that marks its message as
-/// [fetched](DedupId::fetched_from), and the message's time in milliseconds. Both are taken from the archive
-/// id.
+/// If `message` is a result of an archive query, reads the archive id in it. Returns the id that marks the
+/// archived message as [fetched](DedupId::fetched_from), and its time in milliseconds.
 fn fetched_id_in(message: &[u8]) -> Option<(DedupId, u64)> {
     let id = written_attribute(behind_tag(message).strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
     let number = |digits: &[u8]| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
