@@ -37,13 +37,13 @@ use crate::stanzas::step_stanzas::StepStanzas;
 use crate::state::RoomState;
 use crate::state::step::RoomStep;
 
-/// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
+/// Pause before a room checks again whether an occupant's node is lost. Unmeasured default.
 ///
-/// A node that has just joined the cluster is not a member yet, so it looks lost. If other nodes report a
-/// link with the new node, the occupants on the new node stay in the room until the next check.
+/// A node that has just joined the cluster looks lost until this node counts it as a member. If other nodes
+/// report a link with the new node, its occupants stay in the room until the next check.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
-/// What only the home node knows about a room: what is stored, and what was compared with other nodes.
+/// What only a room's home node knows: the stored rows, and when it last checked the room with other nodes.
 #[derive(Debug, Default)]
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
@@ -55,24 +55,25 @@ pub struct RoomAtHome {
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
     /// The cluster members when `note_listed` last sent the room's occupants to all nodes.
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
-    /// Whether this temporary room was restored from a record (`awaited`), and so is not a new namesake.
+    /// Whether this temporary room was restored from a record (`awaited`), rather than created anew.
     pub(super) is_restored: bool,
     /// The nodes that had a record (`awaited`) of this room. Only their sessions are readmitted to the
     /// restored room, because a session on any other node might have entered a namesake.
     pub(super) noted_by: BTreeSet<NodeId>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
-    /// The two sides of the last merge, until `follow_merged_archive` has adjusted the archive's start.
+    /// The two rooms of the last merge, until `follow_merged_archive` has adjusted the archive's start.
     pub(super) merged_rooms: Option<MergedRooms>,
-    /// `Separations::latest_arrival` when all members were last asked for their copies.
+    /// The value of the counter `Separations::latest_arrival` when all nodes were last asked for their copies
+    /// of the room.
     pub(super) united_at: u64,
-    /// `latest_arrival` when all members were last asked for the sessions that the room awaits.
+    /// The value of `latest_arrival` when all nodes were last asked for the sessions that the room awaits.
     pub(super) collected_at: u64,
-    /// `latest_arrival` when the room's wait for a node to become a member last timed out.
+    /// The value of `latest_arrival` when `wait_for_members` last timed out for this room.
     pub(super) waited_in_vain_at: Option<u64>,
-    /// `HistoryChecks::returns` when the history was last compared with the archive.
+    /// The value of the counter `HistoryChecks::returns` when the history was last compared with the archive.
     pub(super) history_checked_at: u64,
-    /// Identifies the latest comparison of the history with the archive.
+    /// A random id of the latest task that compares the history with the archive. Earlier tasks stop.
     pub(super) history_check: u64,
 }
 
@@ -114,8 +115,8 @@ impl Replicated for MucService {
         self.deliver_effect(effect, unfinished);
     }
 
-    /// Only archives the step's message, because its sender might not repeat it. The occupants get the
-    /// message by catching up.
+    /// Handles a step that is too old to replay. Its message is still archived, because the sender might not
+    /// send it again. No stanzas are sent: the occupants get the message by catching up.
     fn replay_late(&self, state: &RoomState, step: &RoomStep) {
         if step.archived_message().is_some() {
             let stanzas = StepStanzas::of_latest(state, &RoomStep::default());
@@ -153,7 +154,8 @@ impl Replicated for MucService {
         let stay_apart = Box::pin(self.stays_apart_from(&theirs)).await;
         let is_secret = theirs.stored.settings.is_private()
             && !self.was_opened(&theirs.jid, theirs.founder).await;
-        // without a common state, only the stored row says who is allowed to get the other side's messages
+        // If `theirs` has no fork, the state from before the split is unknown. Then only the stored row says
+        // who is allowed to get the other side's messages, so the row is applied first.
         if row.is_some() && theirs.fork.is_none() && stay_apart != Some(true) {
             self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
             self.apply_stored_row(&theirs.jid).await;
@@ -199,15 +201,15 @@ impl Replicated for MucService {
                 &left,
                 DedupId::random(),
             );
-            // Without a common state, the row says what was confirmed. A node that has waited for
-            // its disk may have confirmed a change after another node took the room over.
+            // The state from before the split is unknown, so the stored row decides between the two copies. A
+            // node that was waiting for its disk might have confirmed a change after losing the room.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
             follow_tag(&mut home.state, our_reader);
             if is_secret && !home.state.stored.settings.is_private() {
-                // Takes none of the private history. If the row makes the room private later, the room gets
-                // these messages from the archive.
+                // Drops the other copy's history: that copy was private, and the merged room is not. If the
+                // stored row makes the room private later, the room gets these messages from the archive.
                 history.clear();
             } else {
                 follow_tag(&mut home.state, their_reader);
@@ -238,7 +240,7 @@ impl Replicated for MucService {
         }
     }
 
-    /// Removes the sessions of lost nodes that do not go on elsewhere.
+    /// Removes the sessions of lost nodes from the room, except those that continue on another node.
     async fn check(&self, room: &str) {
         let Ok(name) = BareJid::parse(room) else { return };
         self.apply_stored_row(&name).await;
@@ -253,7 +255,7 @@ impl Replicated for MucService {
                 if before.contains(owner) || continued.contains(&known) {
                     return false;
                 }
-                // a pending node is not lost: just after joining, this node does not yet see all others
+                // a node that is about to become a member is not lost: this node might have only just joined
                 let is_awaited = !members.contains(owner) && cluster.is_pending_member(owner);
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
@@ -269,7 +271,7 @@ impl Replicated for MucService {
         });
         let Some((step, silent, has_awaited)) = lost else { return };
         if !silent.is_empty() {
-            // the clients of silent nodes go on listing the occupants that this step removes
+            // records the removed occupants for `occupant_lists`: clients on silent nodes still show them
             self.separations.note_changed_occupants(&name, &step);
             self.separations.await_sessions(&name, silent);
         }
@@ -280,8 +282,8 @@ impl Replicated for MucService {
             self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
         let mut unconfirmed = self.roll_call.unconfirmed_sessions(&name);
-        // Skips sessions without a row while a node is pending. A roll call would end them as if they had
-        // left, before the next check could find that they are lost.
+        // While a node is about to become a member, skips the sessions that are not in the session table. A
+        // roll call would treat them as having left the room, before the next check could find them lost.
         unconfirmed.retain(|jid| !has_awaited || !self.roll_call.sessions_with(jid).is_empty());
         self.roll_call.call_roll(&name, unconfirmed);
         // unloads an idle room, which might have been loaded only because a node reported a copy
@@ -306,9 +308,9 @@ impl MucService {
         self.read_room(&theirs.jid, |ours| must_stay_apart(ours, theirs))
     }
 
-    /// The sessions that the room lists on nodes outside `members`, and whose clients are still in the room.
-    /// If the address has a session that is not marked as continued, that can be a new login or the original
-    /// of a lost adopted session. The nodes are then asked whether that session has entered the room.
+    /// Returns the sessions that the room lists on lost nodes (not in `members`), but whose clients are still
+    /// in the room. A session with the same address but without the flag `CONTINUED` can be a new login, or
+    /// the original of a lost adopted session. It counts only if its node says that it has entered the room.
     async fn find_continued(
         &self,
         name: &BareJid,

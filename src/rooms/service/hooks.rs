@@ -31,8 +31,8 @@ impl MucService {
         stanza.to.as_ref().is_some_and(|to| self.serves(to.domain()))
     }
 
-    /// Loads the rows of a room and of its domain, when the room's home node sends `message` to the copy
-    /// here. This node might later have to take the room over while the database is away.
+    /// Loads the rows of a room and of its domain when this backup node gets a replication `message` for the
+    /// room. This node might later have to take the room over while the database is unreachable.
     fn load_rows_of_copy(&self, message: &[u8]) {
         let Ok(room) = postcard::from_bytes::<&str>(message) else { return };
         let domain = room.split_once('@').map_or(room, |(_, domain)| domain);
@@ -86,8 +86,8 @@ impl DomainService for MucService {
             && self.modules.sessions.local(session.number).is_none()
         {
             presence.id = Some(SESSION_ENDED_ID.into());
-            // Also reports the end of the session's successor on a silent node, because the room might list
-            // either session. The room then awaits the one that might still serve the client.
+            // If the stream might have moved to a session on a silent node, reports that session's end too,
+            // as the room might list either. The room then awaits the one that might still have the client.
             if let Some(successor) = self.router.resumption.silent_successor(session) {
                 self.route_to_muc(presence.clone(), Some(successor), RouteContext::default());
             }
@@ -103,7 +103,7 @@ impl DomainService for MucService {
             return false;
         }
         self.take_remote_message(stanza).unwrap_or_else(|error| {
-            // sends no error, because the room would then stop sending messages to the account
+            // counts as handled: an error reply would make the room stop sending messages to the account
             warn!(%error, "cannot read whether an account knows a room");
             true
         })
@@ -208,8 +208,8 @@ impl DomainService for MucService {
         self.replicas.members_changed();
     }
 
-    /// Called when the node `by` had given this node up, so that its rooms have removed `sessions`. Probes
-    /// these rooms, so that they tell the clients.
+    /// Called when the node `by` had given this node up, so the rooms on `by` have removed `sessions`. Sends
+    /// these rooms a probe for each session, so that they tell the clients.
     fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
         self.roll_call.check_all_rooms();
         let members = self.modules.cluster.members();

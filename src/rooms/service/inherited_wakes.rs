@@ -1,5 +1,5 @@
-//! Tells absent members of a room's latest messages again, after the room's home node was lost. Only the lost
-//! node knew which messages it had reported, so the new home node repeats the latest part of the history.
+//! Repeats the notifications for a room's absent members after its home node was lost. Only the lost node
+//! knew which notifications it had sent, so the new home node repeats those of the latest messages.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::stanzas::step_stanzas::StepStanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomStep, SaidMessage};
 
-/// The age up to which a message is repeated: the longest pause between two passes, and as much
-/// again for a pass and for noticing the loss.
+/// The maximum age of a message whose notification is repeated. Half of it covers the longest pause between
+/// two passes over the room's members. The other half covers the pass itself, and noticing the node's loss.
 const AGE_MAX: Duration = PAUSE_MAX.saturating_mul(2);
 
 impl Wakes {
-    /// Must be called before the rooms learn that the members of the cluster are `now`.
+    /// Records a loss of nodes. Must be called before the rooms learn of the new cluster members, `now`.
     pub(super) fn note_lost_nodes(&self, now: &ClusterMembers) {
         let before = self.service.members.lock().clone();
         let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
@@ -36,7 +36,8 @@ impl Wakes {
         losses.extend(before.map(|before| (Instant::now(), before)));
     }
 
-    /// Must be called in the queue of `room`, while this node becomes its home node.
+    /// Repeats the notifications if `room` has lost its home node. Must run in the room's queue, while this
+    /// node becomes the home node.
     pub(super) fn inherit_wakes(self: &Arc<Self>, room: &BareJid) {
         let (now, key) = (self.service.modules.cluster.members(), room.as_str());
         let has_lost_home = |(_, before): &(Instant, Arc<ClusterMembers>)| {

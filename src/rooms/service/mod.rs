@@ -146,7 +146,7 @@ pub struct MucService {
     history_checks: Arc<HistoryChecks>,
     subscribers: Arc<Subscribers>,
     wakes: Arc<Wakes>,
-    /// The rooms for which a job of `upkeep` is waiting.
+    /// The rooms for which an `upkeep` job is queued and has not started.
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
 
@@ -327,11 +327,11 @@ impl MucService {
         let known_id = context.dedup_id.or_else(|| context.token.dedup_id());
         let dedup_id = *context.dedup_id.insert(known_id.unwrap_or_else(DedupId::random));
         let home = self.node_of(&room);
-        // a returned stanza is sent directly to the current home node, before later stanzas
+        // a resent stanza goes straight to the current home node, so that it arrives before later stanzas
         let (to, route_guard) = match context.is_repeated && !context.may_be_new {
             true => (home, self.resent_routes.begin(&room, home)),
             false => {
-                // takes the route of resent stanzas in transit, so that it cannot overtake them
+                // follows any resent stanzas that are in transit, so that this stanza cannot overtake them
                 let home = self.resent_routes.current(&room, home);
                 if context.hops == 0 {
                     self.routes.follow(&room, home)
@@ -540,7 +540,7 @@ impl MucService {
         }
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
-            // ignores presence while the sender has to wait, because an error would make the client leave
+            // ignores presence while the room cannot readmit its sender: an error would make the client leave
             Ok(()) if must_wait && matches!(input.stanza.kind, Kind::Presence(_)) => {
                 Ok(RoomStep::default())
             }
@@ -569,7 +569,7 @@ impl MucService {
         }
     }
 
-    /// Lets an open room handle a stanza. If the stanza changes stored data, this first stores the change,
+    /// Lets a loaded room handle a stanza. If the stanza changes stored data, this first stores the change,
     /// and then gives the room the stanza a second time (`planned_writes`).
     ///
     /// # Errors
@@ -598,7 +598,8 @@ impl MucService {
             }
             creation_error = self.room_creation_error(name, &input.stanza).await;
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
-            // deletes old data only if the creation will succeed: the room might merely be out of reach
+            // Deletes the data of an earlier room of this name only if the creation will succeed, because
+            // that room might still run on a node that is out of reach.
             if creation_error.is_none() && (is_admin || !is_closed) {
                 // checks the creator's budget, because even a temporary room leaves rows when it ends
                 if let Some(payer) = Payer::current() {
@@ -693,11 +694,11 @@ impl MucService {
         let is_stored = self.commit_step(name, step, token, archive_query).await;
         let erasure =
             if is_destroyed { Some(Box::pin(self.erasure_of_room(name)).await) } else { None };
-        // A room that is empty only because nodes were lost may still exist on the other side of a
-        // network split. The archive on that side is deleted when another room gets the same name,
-        // or when it expires.
+        // Deletes the data of an ended room, unless the room awaits sessions of a silent node: it might then
+        // still exist on the other side of a split. Its archive stays until it expires, or the name is
+        // reused.
         if has_ended && self.awaits_store(name) {
-            // a change is waiting for the store and might make the room persistent, so clear later
+            // postpones the deletion: a change that waits for the store might make the room persistent
             self.plan_clearing(name, reader);
         } else if has_ended && !self.separations.awaits_silent_node(name) {
             Box::pin(self.clear_room_data(name, reader)).await;
@@ -727,7 +728,7 @@ impl MucService {
         for round in 0..3 {
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
-                // if this node has no copy, `become_home` asks all members for theirs, so `unite` need not
+                // without a local copy, `become_home` asks all nodes for theirs, so `unite` can skip that
                 let arrival = (!self.replicas.contains(name.as_str()))
                     .then(|| self.separations.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
@@ -857,7 +858,8 @@ impl MucService {
         crate::parts::occupant_id::occupant_id_key(&self.secret)
     }
 
-    /// The nonce of the sender's account, if the account is local and the room might need its occupant id.
+    /// Returns the nonce of the sender's account, from which the room computes an occupant id. Returns `None`
+    /// if the account is not local, or if the room needs no new occupant id for this stanza.
     async fn nonce_of_newcomer(
         &self,
         name: &BareJid,
@@ -895,7 +897,8 @@ impl MucService {
         let guest = |state: &RoomState| Some(state.rival_guest(from, nick)?.account.clone());
         let Some(guest) = self.read_room(name, guest).flatten() else { return false };
         let sessions = self.modules.sessions.of(guest.as_str());
-        // a guest without a session row is on another server, is moving between nodes, or is about to leave
+        // A guest without a session row keeps the nickname, because the guest is on another server, is moving
+        // between nodes, or is about to leave.
         !sessions.is_empty() && sessions.iter().all(|entry| entry.row.flags & DISCONNECTED != 0)
     }
 
@@ -942,7 +945,7 @@ impl MucService {
     }
 }
 
-/// The error for a stanza whose room cannot be opened.
+/// The error for a stanza whose room cannot be loaded.
 fn unavailable() -> StanzaError {
     StanzaError::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
 }

@@ -71,7 +71,7 @@ const RECIPIENT_BYTES: usize = 10;
 /// unmeasured default, equal to the size of eight envelopes.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
 
-/// Finds the status code by which a presence is the recipient's own.
+/// Finds the status code 110, which marks a presence as the recipient's own.
 static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("code='110'"));
 
 /// The effect of a step: the stanzas to send, and the message to archive. It is held back until the backup
@@ -90,7 +90,7 @@ pub struct RoomEffect {
     /// Dropped when the archive is done with `archived_message`; without one, when the stanzas have arrived.
     pub(super) on_done: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
-    /// The message to all occupants. After a failover it is known only if it is archived.
+    /// The step's message to all occupants. A replayed step has it only if the message is archived.
     said: Option<SaidMessage>,
     retracted: Option<Box<ErasedMessage>>,
     admitted: Vec<BareJid>,
@@ -150,8 +150,8 @@ pub(super) struct OccupantStanza {
     /// such stanzas follow the list of stanzas.
     #[serde(skip)]
     pub(super) is_for_unlisted: bool,
-    /// The creation of the room, if the room is private (`private_marks`). An envelope has it once for all
-    /// stanzas, after the indexes for `is_for_unlisted`.
+    /// Identifies the room among its namesakes, if it is private (`private_marks`). An envelope has this
+    /// value once for all stanzas, after the indexes for `is_for_unlisted`.
     #[serde(skip)]
     pub(super) private_room: Option<Creation>,
 }
@@ -208,7 +208,7 @@ impl OccupantStanza {
         self.stanza.len() + (self.recipients.len() + 1) * RECIPIENT_BYTES
     }
 
-    /// The content of an envelope.
+    /// Encodes `stanzas` as the body of an envelope.
     pub(super) fn encode_all(stanzas: &[Self]) -> Vec<u8> {
         let marked = stanzas.iter().enumerate().filter(|(_, one)| one.is_for_unlisted);
         let marked: Vec<usize> = marked.map(|(index, _)| index).collect();
@@ -286,7 +286,7 @@ impl MucService {
             });
             let token =
                 delivery_token.share().with_transit(Transit::of(effect.on_done).and(reading));
-            // messages of an open room get no tag, because a merge of open rooms keeps the messages of both
+            // only a private room tags its messages, because a merge of other rooms keeps all messages
             let tag = if effect.reader.is_open { Founder::ANY } else { effect.reader.tag };
             let identity = (dedup_id, effect.is_repeated);
             self.router.archive().archive_room_message(&room, tag, identity, message, token);
@@ -294,7 +294,8 @@ impl MucService {
             delivery_token = delivery_token.with_transit(Transit::of(on_done));
         }
         if effect.is_repeated && effect.said.is_none() {
-            // this node might just have replayed the first copy, so confirm only when that is stored
+            // The stanza repeats a message whose original this node might just have replayed. So the
+            // repetition is acknowledged only when the archive has written the original.
             let (archive, token) = (Arc::clone(self.router.archive()), token.share());
             spawn(async move {
                 archive.flush().await;
@@ -320,7 +321,8 @@ impl MucService {
             effect.private_message.as_ref().zip(dedup_id).map(|(message, dedup_id)| {
                 (message, ArchiveId::new(self.modules.offline.next_sent_time(), dedup_id))
             });
-        // replaces every stanza of the step, which is safe: a private message is its step's only stanza
+        // If the step has a private message, this is that message with its archive id. It replaces each
+        // stanza in the loop below, which is safe because such a step has no other stanza.
         let identified = private_message.and_then(|(it, id)| self.with_archive_id(it, id));
         for (recipients, stanza) in &stanzas.stanzas {
             let stanza = identified.as_ref().unwrap_or(stanza);
@@ -503,7 +505,7 @@ impl MucService {
                     false => Default::default(),
                 };
             for entry in &entries {
-                // a resumed session is exempt from `is_for_unlisted`: it might not know all of its rooms yet
+                // a resumed session always gets the stanza: it might not yet know all of its rooms
                 let is_unlisted = entry.row.flags & CONTINUED == 0
                     && known_session.is_some_and(|known| known != session_ref(entry));
                 nodes.entry((entry.owner, is_unlisted)).or_default().push(entry.number);
@@ -550,8 +552,8 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Handles an envelope for adopted sessions on the node `lost` that no client has resumed: sends its
-    /// messages to the original sessions. `occupant_lists` corrects the presence that these have missed.
+    /// Handles an envelope for sessions that the lost node `lost` had adopted, and that no client has
+    /// resumed. Sends its messages to the original sessions. `occupant_lists` later corrects the presence.
     pub(super) fn send_to_originals(&self, lost: NodeId, body: &Bytes, dedup_id: Option<DedupId>) {
         let originals = self.router.adoption.originals(lost);
         if originals.is_empty() {
@@ -581,13 +583,13 @@ impl MucService {
 
     /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
-    /// The envelope is resent only if the delivery failed because that node was lost, and the node has come
-    /// back since or is about to. Messages that catching up might not deliver (`late_envelope`) are also kept
-    /// for a later return. In all other cases, such as a full queue or an oversized envelope, the recipients
-    /// miss the stanzas.
+    /// The envelope is resent if `by` was lost, and is back or about to come back. Messages that catching up
+    /// might not deliver (`late_envelope`) are kept even if `by` returns later. In all other cases, such as a
+    /// full queue or an oversized envelope, the recipients miss the stanzas.
     ///
-    /// Stanzas that the room has sent because nodes were lost are never resent: `by` might have been on the
-    /// side of those nodes. If the stanzas were right, `occupant_lists` corrects the sessions on `by`.
+    /// Stanzas that announce the effects of a node's loss are never resent, because `by` might not have lost
+    /// that node. If the sessions on `by` did need these stanzas, `occupant_lists` corrects their lists
+    /// later.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -618,9 +620,8 @@ impl MucService {
         envelope_token.complete();
     }
 
-    /// Rewrites `envelope` for delivery after the return of `node`: with delay stamps, and only for the
-    /// sessions that were not adopted. Returns `None` unless it has only private messages, or messages of a
-    /// room without an archive.
+    /// Rewrites `envelope` for delivery after the return of `node`: adds delay stamps, and leaves out adopted
+    /// sessions. Returns `None` unless all its stanzas are private messages or unarchived room messages.
     fn late_envelope(&self, node: NodeId, envelope: &Bytes, sent: SystemTime) -> Option<Bytes> {
         let (header, body) = EnvelopeHeader::unpack(envelope).ok()?;
         let mut stanzas = OccupantStanza::decode_all(&body).ok()?;
@@ -644,8 +645,8 @@ impl MucService {
         is_needed.then(|| header.pack(&OccupantStanza::encode_all(&stanzas).into()))
     }
 
-    /// Delivers an envelope from a room on another node to sessions of this node.
-    /// With `adopted`, the envelope was meant for a lost node, whose sessions these are now.
+    /// Delivers an envelope from a room on another node to sessions of this node. If the envelope was meant
+    /// for a lost node, `adopted` has the sessions that this node has adopted from that node.
     pub(super) fn receive_occupant_envelope(
         &self,
         body: &Bytes,
@@ -677,8 +678,8 @@ impl MucService {
             None => (self.modules.sessions.local(*number))
                 .or_else(|| self.router.resumption.former_session(*number)),
         };
-        // Presence before a client's own presence is the list of occupants for its entry. Only the rest
-        // counts as a change.
+        // Finds the first presence that reports a change of an occupant. Any presence before the recipient's
+        // own (status 110) only lists the existing occupants for a client that is entering.
         let first_change = self.modules.sessions.may_have_to_catch_up().then(|| {
             stanzas.iter().rposition(|one| OWN_PRESENCE.find(&one.stanza).is_some()).unwrap_or(0)
         });
@@ -747,7 +748,8 @@ impl MucService {
                 if let (Some(creation), Some(from)) = (private_room, &stanza.from) {
                     private_marks::note(session, from.bare_str(), creation);
                 }
-                // an adopted session probes only the rooms that its copy knew, so it probes this new room now
+                // An adopted session has probed only the rooms that its copy knew. It has just learned that
+                // it is in this room too, so it probes the room to announce itself.
                 if update_joined_rooms(session, &stanza, is_own)
                     && adopted.is_some()
                     && session.stream.adoption().is_some()
@@ -815,8 +817,8 @@ impl MucService {
     }
 }
 
-/// Parses a stanza that a room has written. Only the start tag of a message or presence is read: a user
-/// who enters gets a presence for each occupant.
+/// Parses a stanza that a room has written. For speed, only the start tag of a message or presence is read: a
+/// user who enters gets a presence for each occupant.
 fn parse_own(written: &Bytes) -> Option<Stanza> {
     let presence = || {
         let open = written.strip_suffix(b"</presence>")?;

@@ -54,7 +54,7 @@ tokio::task_local! {
     static OUTSIDERS: Vec<BareJid>;
 }
 
-/// The accounts that the running request of an operator must not subscribe.
+/// Returns the accounts that the operator's current request is not allowed to subscribe to a room.
 pub(super) fn current_outsiders() -> Vec<BareJid> {
     OUTSIDERS.try_with(Clone::clone).unwrap_or_default()
 }
@@ -93,7 +93,7 @@ fn not_stored() -> RoomError {
     )
 }
 
-/// A request of the room to itself.
+/// Builds an IQ request whose sender and recipient are both `room`.
 fn request_to(room: &BareJid, kind: IqType, query: &Element) -> Stanza {
     let room = Some(Jid::from(room.clone()));
     let stanza = Stanza::new(Kind::Iq(kind), room.clone(), room, query.to_bytes(CLIENT));
@@ -270,13 +270,13 @@ impl MucService {
         Ok(RoomAnswer::Done)
     }
 
-    /// Lets an open room handle an operator's IQ request of type `set`, whose child is `query`.
+    /// Lets a loaded room handle an operator's IQ request of type `set`, whose child is `query`.
     async fn set_as_operator(&self, room: &BareJid, query: &Element) -> Result<(), RoomError> {
         let request = request_to(room, IqType::Set, query);
         self.give_to_room(room, request, DedupId::random(), Origin::Operator).await.map(drop)
     }
 
-    /// Lets an open room handle a stanza of an operator or an application. Returns its id in the archive.
+    /// Lets a loaded room handle a stanza of an operator or an application. Returns the stanza's archive id.
     pub(super) async fn give_to_room(
         &self,
         room: &BareJid,
@@ -328,7 +328,7 @@ impl MucService {
         let mut options = RowChanges::new(room, RowAccess::default());
         let chosen = config.defaults.options().with_form(&form, config.history_max)?;
         let founder = self.choose_founder(room, owner.as_ref()).await?;
-        // default options are stored without a founder, because a namesake has the same defaults
+        // default options need no founder to hide them from a namesake, which has the same defaults
         let chosen_by = if chosen == config.defaults.options() { Founder::ANY } else { founder };
         options.set_options(chosen_by, &RoomOptions::default(), &chosen);
         let mut rows = options.finish()?;
@@ -463,7 +463,7 @@ impl MucService {
         Ok(RoomAnswer::Members(RoomMemberList { members: members.collect(), next }))
     }
 
-    /// When an open room was last used, in seconds since 1970.
+    /// Returns when a loaded room was last used, in seconds since 1970.
     async fn last_use(&self, room: &BareJid) -> Result<u64, RoomError> {
         let in_memory = self.read_room(room, |state| match state.session_count() {
             0 => state.history.back().map_or(0, |past| past.at),

@@ -1,8 +1,8 @@
-//! Protects the further rows of a room from a namesake (`namesakes`), whose rows have the same keys.
+//! Protects a room's further rows (`further_rows`) from a namesake, whose rows have the same keys.
 //!
-//! While this node might lack rows of other nodes, each change is also written as a **note**: a copy under
-//! the room's founder. After a merge, the room that stays uses its notes to restore the rows that a namesake
-//! has replaced. The notes are dropped when all nodes have met.
+//! While this node might lack rows of other nodes, each change is also written as a **note**: a copy whose
+//! key has the room's founder. After a merge, the room that stays uses its notes to restore the rows that a
+//! namesake has replaced. The notes are dropped when this node has the changes of all nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The key in [`OWN_ROWS`] of [`deletion_note`].
 pub(super) const UNFINISHED: &[u8] = b"\0\0\0\0deleting";
 
-/// Cached checks of a room's notes, each with the value of the write counters at the time of the check.
+/// Caches whether a room has notes, and whether its rows were restored. Each result is kept with the tables'
+/// write counters, and is valid until these change.
 #[derive(Debug, Default)]
 pub(super) struct KnownNotes {
     has_any: Option<(u64, bool)>,
@@ -52,7 +53,7 @@ pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
     [&founder.0.to_be_bytes()[..], &hash].concat()
 }
 
-/// The change that writes the note for `change`, under the founder of the room that makes the change.
+/// Returns the change that writes the note for `change`. `founder` is that of the room that makes `change`.
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
     OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
@@ -130,10 +131,10 @@ impl MucService {
         Ok(all)
     }
 
-    /// Writes the rows of an open room again that a namesake has replaced. Must run in the room's queue.
+    /// Restores the rows of a loaded room that a namesake has replaced. Must run in the room's queue.
     pub(super) async fn restore_own_rows(&self, name: &BareJid) -> Result<(), ChangeError> {
         let (durable, key) = (&self.modules.durable, name.as_str());
-        // restores nothing while apart: two rooms that share a database would overwrite each other in turn
+        // restores nothing during a split: namesakes that share a database would keep overwriting each other
         if durable.is_in_database() && durable.may_lack_changes() {
             return Ok(());
         }
@@ -178,7 +179,7 @@ impl MucService {
         Ok(())
     }
 
-    /// Drops the notes of an open room, if they are not needed any more. Must run in the room's queue.
+    /// Drops the notes of a loaded room, if they are not needed any more. Must run in the room's queue.
     pub(super) async fn drop_notes(&self, name: &BareJid) -> Option<()> {
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
         let is_due =
@@ -203,8 +204,8 @@ impl MucService {
         !durable.may_lack_changes() && durable.clock_deviations().is_empty()
     }
 
-    /// Periodically reviews the rooms that have notes, once all nodes have met. A room that is never used
-    /// again would otherwise keep its notes.
+    /// Periodically queues `plan_review` for the rooms that have notes, while this node has the changes of
+    /// all nodes. A room that is never used again would otherwise keep its notes.
     pub(super) async fn review_notes(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;

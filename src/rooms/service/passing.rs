@@ -26,7 +26,7 @@ fn is_talk(message: &Stanza) -> bool {
     !sets_subject(message) && requested_id(message).is_none()
 }
 
-/// The order of a stanza in the queue of its room.
+/// Returns which stanzas in the room's queue `stanza` must follow, and whether it may pass a waiting change.
 pub(super) fn order_of(stanza: &Stanza) -> JobOrder {
     let is_full = |jid: &Option<Jid>| jid.as_ref().is_some_and(|jid| jid.resource().is_some());
     let may_pass = match stanza.kind {
@@ -60,7 +60,7 @@ pub(super) fn order_of_request(request: &RoomRequest) -> JobOrder {
     JobOrder { flow: rand::random(), may_pass }
 }
 
-/// Ends a room's wait when it is dropped, also by a panic.
+/// Clears the room's flag `awaits_store` when it is dropped, even during a panic.
 struct StoreWait<'a>(&'a MucService, &'a BareJid);
 
 impl Drop for StoreWait<'_> {
@@ -70,7 +70,7 @@ impl Drop for StoreWait<'_> {
 }
 
 impl MucService {
-    /// Whether a change of the room is waiting for the store, so that the running job is passing that change.
+    /// Whether a change of the room is waiting for the store. If so, the calling job has overtaken it.
     pub(super) fn awaits_store(&self, name: &BareJid) -> bool {
         self.read_room(name, |state| state.home.awaits_store) == Some(true)
     }

@@ -20,17 +20,17 @@ pub struct ReadingRight {
     pub reader: RoomReader,
     /// The name that users see.
     pub title: String,
-    /// Whether all may see the real addresses of senders.
+    /// Whether every reader is allowed to see the real addresses of senders.
     pub shows_addresses: bool,
     /// Whether the account itself is at least a member, or has subscribed.
     pub belongs: bool,
-    /// When an account that is no member has subscribed, in microseconds since 1970; else 0.
+    /// When the account subscribed, in microseconds since 1970. It is 0 for members and non-subscribers.
     pub subscribed_micros: u64,
 }
 
 impl MucService {
-    /// Returns `None` if there is no such room, or if `account` may not read it. `password` is the
-    /// one in its bookmark. Must be called at the room's home node.
+    /// Returns what `account` sees of `room`, or `None` if the room does not exist or the account may not
+    /// read it. `password` comes from the account's bookmark. Must be called at the room's home node.
     ///
     /// # Errors
     /// [`StoreError`].

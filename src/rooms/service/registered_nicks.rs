@@ -100,7 +100,7 @@ impl MucService {
         Ok(())
     }
 
-    /// The accounts that hold a nickname in `domain`, or `only` that one, with their nicknames.
+    /// Lists the accounts that hold a nickname in `domain`, with their nicknames. `only` selects one account.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -137,7 +137,7 @@ impl MucService {
         Ok(holder.is_some() && holder != presence.from.as_ref().map(Jid::bare))
     }
 
-    /// Ends the registrations of accounts that have ended.
+    /// Releases the registered nicknames of the accounts in `ended`.
     pub(super) async fn release_nicks(&self, ended: &EndedAccounts) -> Result<(), ChangeError> {
         let durable = &self.modules.durable;
         for domain in durable.find_by_address(&DOMAIN_NICKS, &ended.names()).await?.owners() {

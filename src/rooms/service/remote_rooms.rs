@@ -85,7 +85,7 @@ impl MucService {
         }
         if is_text(message)
             && self.router.hooks.wants_archived_messages(&account)
-            // the text of a retraction or a reaction is only a fallback for clients without support
+            // retractions and reactions cause no notification: their text is only a fallback for old clients
 && !Description::of(message).is_amendment()
         {
             // only the remote room knows its occupants, so all connected devices count as present

@@ -14,7 +14,7 @@ use crate::rows::fields::ROOMS;
 use crate::rows::tables::{CREATED_ROOMS, CREATOR};
 use crate::service::MucService;
 
-/// The maximum number of outdated entries that one creation removes, so that they fit in a change.
+/// The maximum number of ended rooms that are removed from a creator's list at a time, to fit in one change.
 const REMOVED_MAX: usize = 200;
 
 pub(super) fn limit_error(text: &'static str) -> StanzaError {
@@ -85,8 +85,8 @@ impl MucService {
         Ok(is_allowed)
     }
 
-    /// Returns those of `rooms` that are persistent and were created by `account`, and removes the
-    /// entries of the others.
+    /// Returns those of `rooms` that are persistent and were created by `account`. Removes the other rooms
+    /// from the account's list in `CREATED_ROOMS`.
     async fn without_ended(
         &self,
         account: &BareJid,
@@ -114,8 +114,8 @@ impl MucService {
         Ok(remaining)
     }
 
-    /// Adds a room that becomes persistent to the list of its creator's rooms. Returns the row with the
-    /// creator, which the room has to store. If the room was created at another node, it counts for `sender`.
+    /// Adds a room that becomes persistent to its creator's list. Returns the `CREATOR` row, which the caller
+    /// must store. If the room was created at another node, `sender` counts as its creator.
     pub(super) async fn record_creator(
         &self,
         name: &BareJid,

@@ -31,7 +31,7 @@ use crate::service::own_rows::deletion_note;
 use crate::state::RoomState;
 use crate::state::step::{RoomRowAction, RoomStep};
 
-/// How long a merge of two copies of a room waits for its row. Unmeasured default.
+/// How long a merge of two copies of a room waits for the room's up-to-date row. Unmeasured default.
 pub(super) const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// What is written to a room's row.
@@ -246,8 +246,8 @@ impl MucService {
         if !step.is_row_stored
             && let Err(error) = self.write_room_row(name, content, Vec::new()).await
         {
-            // No request is confirmed by a step whose row is written here, such as a merge. Two nodes have
-            // the room in memory, and its row is written with the next change.
+            // A warning is enough: only steps such as merges write the row here, and they confirm no request.
+            // Two nodes have the room in memory, and its row is written with the next change.
             warn!(%error, room = %name, "cannot store a room's row");
             return false;
         }
@@ -272,7 +272,7 @@ impl MucService {
         true
     }
 
-    /// Writes or removes a room's row, after its `further` rows. The last of them share one change with it.
+    /// Writes the `further` rows, and writes or removes the room's own row together with the last of them.
     pub(super) async fn write_room_row(
         &self,
         name: &BareJid,
@@ -285,8 +285,7 @@ impl MucService {
             RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
             RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
             RowContent::Room { room, before, stated } => {
-                // a room that starts out persistent is stored before its first step, so `room` gives the
-                // founder
+                // a room that is created as persistent has no founder in memory yet, so `room` determines it
                 let founder = self.read_room(name, |state| {
                     if state.exists() { state.founder } else { state.founder_with(room) }
                 });
@@ -302,7 +301,7 @@ impl MucService {
         };
         if is_closed && further.is_empty() {
             match self.modules.durable.change([deletion_note(name), change.clone()]).await {
-                // goes on without the note: closing a room must work even if the budget is used up
+                // goes on without the deletion note: closing a room must work even over the storage quota
                 Err(ChangeError::OverBudget) => {}
                 result => return result.map(drop),
             }
@@ -328,7 +327,7 @@ impl MucService {
         store(change).await
     }
 
-    /// Stores an open, persistent room that a restore of the database has left without a row.
+    /// Writes the row of a loaded, persistent room again, if a restore of the database has removed the row.
     /// Otherwise the room would go on, and vanish with its new messages when it is empty.
     async fn store_again_if_lost(&self, name: &BareJid) {
         let durable = &self.modules.durable;
@@ -342,7 +341,7 @@ impl MucService {
         let is_lost = self.replicas.update(name.as_str(), |home| {
             let is_lost = removed.is_none_or(|stamp| home.local.row.is_applied(stamp));
             if is_lost {
-                // forgets the content, so that all members are indexed again
+                // forgets the row's content, so that `store_room_row` indexes all members as new ones
                 home.local.row.content = None;
             }
             is_lost
@@ -391,8 +390,7 @@ impl MucService {
             && self.replicas.update(name.as_str(), |home| {
                 home.local.row.stamp.take_if(|known| *known > stamp).is_some()
             }) == Some(true);
-        // skips a version that is already applied, such as an own write: a large room takes milliseconds to
-        // decode
+        // skips a row version that is already applied: decoding a large room takes milliseconds
         if self.replicas.read(name.as_str(), |home| home.local.row.is_applied(stamp)) != Some(false)
         {
             return;
@@ -406,7 +404,7 @@ impl MucService {
         });
         let is_displaced = is_contested && Box::pin(self.displace_private(name, founder)).await;
         if is_displaced {
-            // renews the copy, because no step can clear the history at the backup node
+            // sends the backup node a whole new copy, because no step can clear its history
             self.update_room(name, |state| {
                 state.history.clear();
                 state.rebuild_indexes();
@@ -442,7 +440,8 @@ impl MucService {
                     let base = state.merge_base().map(|base| {
                         where_row_has_base((&room, &base), known.as_ref().unwrap_or(&base), &base)
                     });
-                    // the former home node may have passed the room on without noticing a restore
+                    // With a database and no known row, compares the row with the room itself: the former
+                    // home node might not have noticed that the database was restored from a backup.
                     let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
                     let known = base.or(known).filter(|known| *known != room)?;
                     Some(merge_row(state, &known, &room, is_same, dedup_id))
@@ -459,7 +458,7 @@ impl MucService {
             }
             if step.is_replicated() || step.has_room_ended {
                 if step.closed.is_some() {
-                    // a write that was reported as failed may have closed the room
+                    // the row says that the room is closed, perhaps by a write that was reported as failed
                     self.plan_clearing(name, self.running_reader(name));
                 }
                 self.carry_out_step(name, step).await;
@@ -469,11 +468,11 @@ impl MucService {
             self.copy_unstored_tags(name).await;
         }
         if was_mixed == Some(false) && self.read_room(name, is_mixed) == Some(true) {
-            // steps do not carry the creation, so the backup node needs a new copy
+            // `home.creation` has changed, and steps do not carry it, so the backup node needs a new copy
             self.replicas.renew_copy(name.as_str()).await;
         }
-        // The founder might have changed, and with it the members. A failure is logged, and the next stanza
-        // reads again.
+        // Rereads the further rows: if the founder has changed, other member rows are valid. A failure is
+        // logged, and the next stanza reads them again.
         let _ = self.refresh_rows(name).await;
     }
 }

@@ -7,10 +7,10 @@ use jabiru_cluster::node::NodeId;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
 use jabiru_xmpp::jid::BareJid;
 
-/// The stanzas that take one route at a time.
+/// A group of stanzas that stay in order: while one is in transit, the next one goes to the same node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RoomFlow {
-    /// The stanzas of a room, except the forwarded ones that have left its route.
+    /// All stanzas for a room, except forwarded ones that `follow_forwarded` has sent to a different node.
     Room(BareJid),
     /// One sender's stanzas that other nodes have forwarded. The stanzas in transit at one time have taken
     /// the same way, and so have the same `hops`. A stanza that comes back to this node has more hops, so it
@@ -59,7 +59,7 @@ impl RoomRoutes {
         home: NodeId,
     ) -> (NodeId, RouteGuard) {
         let (room_route, room_guard) = self.0.follow(&RoomFlow::Room(room.clone()), home);
-        // if the room's route is this node, stays on it: the room's queue forwards its stanzas in order
+        // if the room's earlier stanzas are queued on this node, so is this one, to keep their order
         let wanted = if room_route == me { me } else { home };
         let flow = RoomFlow::Forwarded { room: room.clone(), sender, hops };
         let (to, guard) = self.0.follow(&flow, wanted);

@@ -126,11 +126,11 @@ impl Subscribers {
         sessions
     }
 
-    /// Stores the event of an unarchived text in the mailboxes of the subscribers that have no connected
-    /// device. `token` is kept until the mailboxes have the event.
+    /// If an event has a text that the room does not archive, stores it in the mailboxes of the subscribers
+    /// that have no connected device. `token` is kept until the mailboxes have the event.
     ///
-    /// Returns the event to send to all sessions, or `None` if the event has no such text. A sleeping session
-    /// gets both copies, and drops the second by `dedup_id`.
+    /// Returns the event to send to all sessions, or `None` if the event has no such text. A disconnected
+    /// session gets the event both from its queue and from the mailbox, and drops the second by `dedup_id`.
     pub(super) fn store_event(
         &self,
         event: &SubscriberEvent,
@@ -186,7 +186,7 @@ impl Subscribers {
         sessions.map(|(jid, _)| jid).collect()
     }
 
-    /// The events of a step that a new home node sends again, before it has read the room's rows.
+    /// Computes the events of a step that a new home node replays before it has cached the room's rows.
     pub(super) fn events_to_replay(
         &self,
         state: &RoomState,
@@ -219,8 +219,8 @@ impl Subscribers {
         state.events_of(&list, step)
     }
 
-    /// Makes the checks of a request to subscribe that need more than the room's rows. Returns whether
-    /// another account holds the nickname in the whole domain.
+    /// Checks a request to subscribe against data outside the room: fails if the account has too many
+    /// subscriptions, and returns whether another account has registered the nickname for the whole domain.
     pub(super) async fn check_subscription(
         &self,
         room: &BareJid,

@@ -1,6 +1,6 @@
-//! Work of a room that is too much for the request that causes it: announcing many departed
-//! occupants or withheld presence, moving members into rows of their own, and deleting the rows of a
-//! closed room. It runs in the room's queue, a part at a time.
+//! Work of a room that is too much for the request that causes it: announcing many removed occupants or
+//! rate-limited presence, moving members into rows of their own, and deleting the rows of a closed room. It
+//! runs in the room's queue, a part at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -27,7 +27,8 @@ use crate::state::step::{RoomChange, RoomStep};
 /// The pause before each part, in which the room handles stanzas. This is an unmeasured default.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause if only withheld presence waits. The default limit admits one presence in three seconds.
+/// The pause before announcing presence that the flood limit has held back. By default, that limit admits one
+/// presence in three seconds.
 const PRESENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pause after the store has failed. This is an unmeasured default.
@@ -43,7 +44,7 @@ pub(super) enum Leftovers {
     Rows(Founder),
     /// The rows, the archive and the vCard. A namesake of this room keeps its own data.
     All(RoomReader),
-    /// Like `All`, but only if all nodes have met.
+    /// Like `All`, but only if this node has the changes of all nodes, and the room exists on none of them.
     AfterAbsence,
 }
 
@@ -66,12 +67,12 @@ impl MucService {
         self.queue_upkeep(name, PRESENCE_PAUSE, Leftovers::None);
     }
 
-    /// Queues the deletion of the next rows of this founder's room, which has ended.
+    /// Queues the deletion of the next batch of rows of an ended room. `founder` tells it from its namesakes.
     pub(super) fn plan_further_rows(&self, name: &BareJid, founder: Founder) {
         self.queue_upkeep(name, PAUSE, Leftovers::Rows(founder));
     }
 
-    /// Deletes the data of a room that has ended, later and unless it exists again by then.
+    /// Queues the deletion of an ended room's data. Nothing is deleted if the room exists again by then.
     pub(super) fn plan_clearing(&self, name: &BareJid, reader: RoomReader) {
         self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All(reader));
     }
@@ -105,7 +106,7 @@ impl MucService {
             return;
         }
         let is_review = leftovers == Leftovers::AfterAbsence;
-        // a review unites the room first, because returning occupants might bring a temporary room back
+        // a job of `plan_review` first merges the copies: returning occupants might revive a temporary room
         if self.open_room(name).await.is_err()
             || is_review && Box::pin(self.separations.unite(name, self.router.me())).await.is_err()
         {
@@ -147,8 +148,8 @@ impl MucService {
         self.finish_changes(name).await;
     }
 
-    /// Whether the room has ended on all nodes. The caller has opened and united the room, and has not found
-    /// it.
+    /// Whether the room has ended on all nodes. Must be called after `open_room` and `unite` have found no
+    /// room.
     async fn has_ended_for_all(&self, name: &BareJid) -> bool {
         // a row that cannot be decoded does not count as closed, although its room does not run either
         let is_closed = |row: &[u8]| {

@@ -48,7 +48,7 @@ impl MucService {
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
         let room = name.as_str();
         let changes = if vcard.is_empty() {
-            // removes the mark too, or a namesake's vCard would later count as this room's
+            // also removes the vCard's founder, or a namesake's vCard would later count as this room's
             vec![VCARDS.remove(room, &()), DETAILS.remove(room, VCARD_MARK)]
         } else {
             let mark = Granted(Detail(String::new()), self.founder_of(name).await?);
@@ -60,10 +60,8 @@ impl MucService {
             .inspect_err(|error| warn!(%error, room = %name, "cannot store the vCard of a room"))
     }
 
-    /// Deletes the vCard of this founder's room.
-    ///
-    /// Called when a room is removed. Also called before a room is created, because an earlier room
-    /// with the same name may have left data behind.
+    /// Deletes a room's vCard, unless it belongs to a namesake with another founder. Called when a room is
+    /// removed, and before one is created, because an earlier room of that name may have left data behind.
     pub(super) async fn clear_vcard(
         &self,
         name: &BareJid,

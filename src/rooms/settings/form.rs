@@ -21,10 +21,9 @@ const OCCUPANT_LIMITS: [u32; 6] = [10, 20, 50, 100, 200, 500];
 /// defines it.
 pub(super) const ARCHIVE: &str = "muc#roomconfig_enablearchiving";
 
-/// Builds the configuration form, filled in with the current settings. `service_max` is the
-/// service's limit for the number of occupants in a room. `is_archived` is the value of the field
-/// that turns the archive on or off. If it is `None`, that field is omitted. `options` are further
-/// fields.
+/// Builds the configuration form, filled in with the current settings. `service_max` is the service's limit
+/// for the number of occupants in a room. `is_archived` is the value of the field that turns the archive on
+/// or off. If it is `None`, that field is omitted. `options` are further fields.
 pub(crate) fn configuration_form(
     settings: &RoomSettings,
     service_max: u32,

@@ -15,13 +15,13 @@ const LANGUAGE: &str = "muc#roomconfig_lang";
 const HISTORY: &str = "muc#maxhistoryfetch";
 const SLOW_MODE: &str = "muc#roomconfig_slow_mode_duration";
 
-/// The field of [`RoomOptions::lists_occupants`], under the name that it has in ejabberd.
+/// The form field for [`RoomOptions::lists_occupants`], with the name that it has in ejabberd.
 pub const PUBLIC_LIST: &str = "public_list";
 
-/// The field of [`RoomOptions::allows_subscription`], under the name that it has in ejabberd.
+/// The form field for [`RoomOptions::allows_subscription`], with the name that it has in ejabberd.
 pub const ALLOW_SUBSCRIPTION: &str = "allow_subscription";
 
-/// The field of [`RoomOptions::subscribes_members`]. Only operators and imports set it.
+/// The form field for [`RoomOptions::subscribes_members`]. Only operators and imports set it.
 pub const SUBSCRIBE_MEMBERS: &str = "subscribe_members";
 
 /// The fields of the options in the configuration form. They are also the keys of their rows.

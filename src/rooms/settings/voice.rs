@@ -13,7 +13,7 @@ pub(crate) const VOICE_REASON: &str = "{urn:jabiru:muc}voice";
 /// Why newcomers have voice in a room that is not moderated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VoiceReason {
-    /// Both options are on, as they are in a new room of ejabberd.
+    /// Both `moderated` and `members_by_default` are on, as they are in a new room of ejabberd.
     #[default]
     MembersByDefault,
     /// Both are off.

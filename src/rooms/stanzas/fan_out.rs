@@ -57,16 +57,14 @@ impl FanOut {
         self.add(self.sessions * (1 + bytes / STANZA_BYTES) + self.search)
     }
 
-    /// Counts the message, with `bytes` of text, that announces the affiliation of an account outside the
-    /// room.
+    /// Counts a message with `bytes` of text that announces the affiliation of an account outside the room.
     pub(crate) fn add_announcement(&mut self, bytes: usize) -> Result<(), StanzaError> {
         self.add(
             (self.seeing_sessions + self.subscribers) * (1 + bytes / STANZA_BYTES) + self.search,
         )
     }
 
-    /// Counts the minimum cost of `count` changes of affiliations, whether or not the accounts are in the
-    /// room.
+    /// Counts the minimum cost of `count` affiliation changes, whether or not the accounts are in the room.
     pub(crate) fn add_affiliations(&mut self, count: usize) -> Result<(), StanzaError> {
         self.add(count * (self.seeing_sessions + self.search))
     }

@@ -61,7 +61,7 @@ pub(super) fn presence(
 ) -> Stanza {
     let affiliation = state.affiliation(&occupant.account);
     let role = match &details.leave_payload {
-        // without a new nickname, the occupant leaves the room
+        // unavailable presence means that the occupant leaves, unless it announces a new nickname
         Some(_) if details.new_nick.is_none() => Role::None,
         _ => occupant.role,
     };
@@ -139,7 +139,6 @@ pub(super) fn write_affiliation(
     out.extend_from_slice(b"</reason></item>");
 }
 
-/// A `<query/>` of the namespace `ns` around `content`.
 pub(super) fn query_payload(ns: &str, content: &[u8]) -> Bytes {
     match content.is_empty() {
         true => Element::new("query", ns).to_bytes(CLIENT),
@@ -249,7 +248,6 @@ pub(super) fn exit_item() -> Element {
     Element::new("item", MUC_USER).attr("affiliation", "none").attr("role", "none")
 }
 
-/// The element `<status/>` with this status code (§16.6.2).
 pub(super) fn status(code: u16) -> Element {
     Element::new("status", MUC_USER).attr("code", code.to_string())
 }
@@ -310,8 +308,8 @@ pub(super) fn occupant_message(
 /// # Errors
 /// Those of [`PRESENCE_LIMIT`] and [`without_room_elements`].
 pub(super) fn presence_payload(stanza: &Stanza) -> Result<Bytes, StanzaError> {
-    // the limit applies after the room's own elements are removed. These are small, so a presence of eight
-    // times the limit is refused without parsing
+    // The limit applies after the elements that only the room may add are removed. These are small, so a
+    // payload of more than eight times the limit can be refused without parsing it.
     PRESENCE_LIMIT.check(stanza.payload.len() / 8)?;
     let payload = without_room_elements(stanza)?;
     PRESENCE_LIMIT.check(payload.len())?;

@@ -10,7 +10,7 @@ pub(crate) const RSM: &str = "http://jabber.org/protocol/rsm";
 /// The maximum number of entries on a page that a client asks for.
 pub(crate) const PAGE_MAX: usize = 1_000;
 
-/// The maximum length of the address at which a page begins or ends.
+/// The maximum length of the JID by which a request says where its page begins or ends.
 const ADDRESS_BYTES_MAX: usize = 2_047;
 
 /// Where a page is in its list. Part of the protocol between nodes.

@@ -49,12 +49,12 @@ pub(crate) struct StepStanzas {
 }
 
 impl StepStanzas {
-    /// Takes the stanzas of the latest step of `state`.
+    /// Collects the stanzas of `step`, which must be the latest step of `state`.
     pub(crate) fn of_latest(state: &RoomState, step: &RoomStep) -> Self {
         Self::new(state, state.steps + u64::from(!step.is_replicated()), step)
     }
 
-    /// Takes the stanzas of the step `number`. Sessions that entered in that step or later get no broadcasts.
+    /// Collects the stanzas of step `number`. Sessions that entered in that step or later get no broadcasts.
     pub(crate) fn new(state: &RoomState, number: u64, step: &RoomStep) -> Self {
         let mut all = Vec::with_capacity(step.outputs.len());
         let mut has_events = !state.home.rows.subscribers.is_empty();
@@ -84,7 +84,7 @@ impl StepStanzas {
         }
         let audience = state.audience();
         let mut bytes = all.iter().map(|(_, stanza)| stanza.len()).sum();
-        // a step that only changes the history shares the previous step's audience, which is counted already
+        // a step that only changes the history shares its list of recipients with the previous, counted step
         if step.changes.iter().any(|change| !matches!(change, RoomChange::HistoryMessage { .. })) {
             bytes += size_of_val(&*audience);
         }

@@ -37,11 +37,12 @@ use crate::state::step::{RoomChange, RoomStep};
 /// most 512 stanzas whose acknowledgements were still under way.
 const DEDUP_IDS_MAX: usize = 1_024;
 
-/// The cached rows of absent accounts are dropped when the cache has more accounts than this number plus
-/// twice the number of occupants.
+/// The cached rows of accounts that are not in the room are dropped when the cache has more accounts than
+/// this number plus twice the number of occupants.
 const ABSENT_CACHED_MAX: usize = 64;
 
-/// Placeholder for a missing fork, if `encode_fork` has more data to append. No version decodes it as a fork.
+/// Written in place of a missing fork if `encode_fork` has more data to append. No version of the server can
+/// decode these bytes as a fork.
 const NO_FORK: [u8; 2] = [1, 0x80];
 
 /// Ends the encoded flood counters if more data follows. No counter begins with this byte, because a counter
@@ -111,8 +112,8 @@ pub struct RoomState {
     /// any. If a network split caused the loss, the later merge of the two copies needs this state.
     #[serde(skip)]
     pub fork: Option<Fork>,
-    /// Distinguishes the room from its namesakes. It is encoded after [`Self::stored`] on disk, and after the
-    /// fork between nodes.
+    /// Distinguishes the room from its namesakes. On disk, it is encoded after [`Self::stored`]. In messages
+    /// between nodes, it is encoded after `fork`.
     #[serde(skip)]
     pub(super) founder: Founder,
     /// The former value of each setting, affiliation or subject that has changed since the last
@@ -242,8 +243,8 @@ impl RoomState {
         }
     }
 
-    /// The room's founder, if it has one: `service::clearing` can choose one even for a new room. Otherwise
-    /// the founder is computed from the first owner in `room`.
+    /// Returns the room's founder. If none is set yet (`service::clearing` can set one before the room is
+    /// created), computes it from the first owner in `room`.
     pub(super) fn founder_with(&self, room: &StoredRoom) -> Founder {
         if self.founder == Founder::ANY {
             Founder::of(&self.jid, room.owners().next())
@@ -368,7 +369,7 @@ impl RoomState {
         if rates.is_empty() || self.nicks.is_empty() {
             return None;
         }
-        // a random id, because the room must not drop the stanza as a duplicate if it is resent
+        // uses a random id: with the stanza's id, the room would drop a resent stanza as a duplicate
         let dedup_id = DedupId::random();
         self.record_step(Some(dedup_id));
         Some(RoomStep { rates, ..RoomStep::new(dedup_id) })
@@ -485,7 +486,7 @@ impl ReplicatedState for RoomState {
         self.exists()
     }
 
-    /// Compares only the last step of `other`: a copy that has this step is assumed to have the earlier ones.
+    /// Whether this copy has all steps of `other`. Checks only the last one, and assumes the earlier ones.
     fn includes(&self, other: &Self) -> bool {
         other.dedup_ids.back().is_none_or(|last| self.dedup_ids.contains(last))
     }

@@ -169,12 +169,11 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// Set only by a step that merges two copies of the room: the value with which the room is compared when
-    /// its row is written. Other steps compare the room with the row as this node last read or wrote it.
+    /// The base for writing the room's row: only the fields in which the room differs from this value are
+    /// written. Without a value, the base is the row as this node last read or wrote it.
     ///
-    /// A write stores only the fields in which the room differs from this value. Either copy may be
-    /// on disk, so the value combines the outdated fields of both copies. All those fields are then
-    /// written.
+    /// Only a step that merges two copies of the room sets it. Either copy might be on disk, so the value
+    /// combines the outdated fields of both copies, and all these fields are written.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// The owner's choice in a configuration form to turn the archive on (`true`) or off (`false`).
@@ -208,8 +207,8 @@ pub struct RoomStep {
     /// and successor room. Administrators of the service are exempt.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// Rows that the room service has to store. A step with such rows has changed nothing: see
-    /// [`row_access`](crate::rows::row_access).
+    /// Rows that the room service has to store. A step with such rows leaves the room unchanged, and the
+    /// stanza is handled again when they are stored ([`row_access`](crate::rows::row_access)).
     #[serde(skip)]
     pub row_changes: Vec<DurableChange>,
     /// What the room service has to store in the room's own row, together with `row_changes`. If the planned
@@ -231,8 +230,7 @@ pub struct RoomStep {
     /// The archive id of the original message, if the stanza was only a repetition.
     #[serde(skip)]
     pub original: Option<ArchiveId>,
-    /// Whether the loss of nodes has caused the step. In a split, the other side might not make the same
-    /// change.
+    /// Whether a loss of nodes has caused the step. The other side of a split might not make the same change.
     #[serde(skip)]
     pub is_one_sided: bool,
     /// The accounts and domains that can be notified of the room's messages from this step on.
@@ -258,8 +256,8 @@ impl RoomStep {
         Self { dedup_id: Some(dedup_id), ..Self::default() }
     }
 
-    /// Whether this step, the result of a first pass (`rows::row_access`), has anything for the service to
-    /// store.
+    /// Whether the room service has to store something before the room can carry out the stanza
+    /// (`rows::row_access`).
     pub(crate) fn has_planned_writes(&self) -> bool {
         !self.row_changes.is_empty()
             || self.planned_room.is_some()

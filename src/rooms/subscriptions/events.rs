@@ -62,7 +62,7 @@ impl RoomState {
         })
     }
 
-    /// The number of subscribers of `node`, including those that are no longer allowed in the room.
+    /// The number of subscribers of the event type `node`, including those no longer allowed in the room.
     pub(crate) fn subscriber_count(&self, node: EventNode) -> usize {
         let entries = self.home.rows.subscribers.entries().values();
         entries.filter(|listed| listed.subscriber.nodes.has(node)).count()
@@ -196,7 +196,7 @@ impl RoomState {
     }
 }
 
-/// The id of an event that is not about a message with a stanza id.
+/// Builds an id for an event that cannot use a message's stanza id.
 fn item_id(dedup_id: impl Into<Option<DedupId>>, index: usize) -> String {
     format!("{:016x}-{index}", EncodedId::new(dedup_id).0)
 }
@@ -209,8 +209,7 @@ impl RoomHandler<'_> {
         self.push_output(RoomOutput::Stanza(RoomRecipients::Subscribers(choice), event));
     }
 
-    /// Tells subscribers of an occupant's new affiliation. Occupants learn of it by presence, subscribers do
-    /// not.
+    /// Sends subscribers an event for an occupant's new affiliation, which occupants learn of by presence.
     pub(crate) fn announce_to_subscribers(&mut self, account: &BareJid, affiliation: Affiliation) {
         let node = EventNode::Affiliations;
         if self.state.subscriber_count(node) > 0 {

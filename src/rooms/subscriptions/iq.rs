@@ -55,7 +55,7 @@ impl RoomHandler<'_> {
             return Err(refusal(StanzaCondition::NotAllowed, "Subscriptions are not allowed"));
         }
         let account = self.named_account(request)?;
-        // a room that subscribed to a room would answer each event with an error
+        // refuses rooms too, because a subscribed room would answer each event with an error
         if is_guest(account.as_str()) || account.domain() == self.state.jid.domain() {
             return Err(refusal(StanzaCondition::NotAllowed, "guests and rooms cannot subscribe"));
         }
@@ -150,8 +150,8 @@ impl RoomHandler<'_> {
         }
         let before = self.state.subscriber(&account).cloned();
         let mut changes = RowChanges::new(&self.state.jid, self.access);
-        // `stating` writes a tombstone even without a row, so only senders who can read the room get to use
-        // it
+        // `stating` writes a tombstone even if there was no subscription. That takes space, so it is used
+        // only for senders who are allowed to read the room.
         if self.state.home.rows.options.allows_subscription && self.may_read_room() {
             changes.stating(|changes| self.set_subscriber_row(changes, &account, None));
         } else {

@@ -1,4 +1,4 @@
-//! Subscriptions that begin or end with a request: their rows, and who is told. A room with the option
+//! Starts and ends subscriptions: writes their rows, and announces the changes. A room with the option
 //! `subscribe_members` subscribes and invites each new member.
 
 use std::collections::{HashMap, HashSet};
@@ -63,11 +63,11 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// [`Subscriber::since_micros`] for a new subscriber: the position of the room's next message.
+    /// Returns a new subscriber's [`Subscriber::since_micros`]: the archive time of the next message.
     pub(super) fn subscription_start(&self) -> u64 {
         let now = micros(self.context.now);
         match self.context.archive {
-            // the position can be in the future if a clock was wrong
+            // caps the time, because a wrong clock can have put the archive's position far into the future
             RoomArchiveState::On(next) => next.micros.min(now + Sending::PROMPT_MICROS_MAX),
             RoomArchiveState::Off | RoomArchiveState::Unavailable => now,
         }
@@ -77,7 +77,6 @@ impl RoomHandler<'_> {
     /// the room shows real addresses. Empty if there is no such nickname, or if it is taken.
     pub(super) fn default_nick(&self, account: &BareJid) -> Result<Box<str>, StanzaError> {
         let reserved = self.reserved_nick(account)?;
-        // the username serves as a nickname only if the room shows real addresses anyway
         let name = account.local().filter(|_| self.state.stored.settings.shows_addresses());
         let nick = if reserved.is_empty() { name.unwrap_or_default() } else { &*reserved };
         let address = self.state.jid.with_resource(nick).ok();
@@ -194,7 +193,7 @@ impl RoomHandler<'_> {
             if is_few {
                 self.announce_subscriber("subscribe", &account, &subscriber);
             }
-            // an IQ causes an invitation; a message that adds a member is already an invitation
+            // invites only a member that an IQ has added: a message that adds one is itself an invitation
             if matches!(self.input.stanza.kind, Kind::Iq(_)) {
                 self.invite_member(account);
             }
@@ -214,7 +213,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Sends the event `subscribe` or `unsubscribe` of the node `subscribers`.
+    /// Tells the subscribers of the event type `subscribers` that `account` has subscribed or unsubscribed.
     pub(super) fn announce_subscriber(&mut self, name: &str, account: &BareJid, one: &Subscriber) {
         let node = EventNode::Subscribers;
         if self.state.subscriber_count(node) == 0 {

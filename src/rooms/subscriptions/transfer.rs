@@ -55,7 +55,7 @@ pub fn export(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Element>,
     Ok((!is_empty).then_some(list))
 }
 
-/// Adds the subscriptions in the element of an imported room to `changes`. Returns what is left out.
+/// Adds the subscriptions of an imported `room` to `changes`. Returns remarks on those that were skipped.
 ///
 /// ejabberd's commands can subscribe accounts without an affiliation to a members-only room. Jabiru sends the
 /// events of such a room only to members, so these accounts become members of `stored`.
@@ -65,7 +65,7 @@ pub fn import(
     changes: &mut RowChanges<'_>,
 ) -> Vec<String> {
     let entries = room.find("subscriptions", MUC_SUB).into_iter().flat_map(Element::elements);
-    // subscriptions from another server begin now, because the accounts' archives have the earlier events
+    // a subscription without `since` begins now, because the accounts' archives have the earlier events
     let now = micros(std::time::SystemTime::now());
     let mut remarks = Vec::new();
     for (index, entry) in entries.enumerate() {

@@ -41,7 +41,7 @@ fn groupchat_messages_are_archived_with_their_stanza_id() {
     let senders: Vec<_> =
         scenario.archived.iter().map(|(_, message)| message.sender.clone()).collect();
     assert_eq!(senders, [jid("bob"), jid("ann"), jid("bob")]);
-    // entering clients recognise by the id which messages they have already
+    // the history and the archive use the same id, by which a client recognises a message that it already has
     let past = stanza_id(&scenario.state.history[1].message);
     assert_eq!(past, stanza_id(&scenario.archived[2].1.message));
     assert_eq!(
@@ -177,10 +177,10 @@ fn moderator_retracts_a_message_from_history_and_archive() {
     }
     let in_history = String::from_utf8_lossy(&scenario.state.history[1].message).into_owned();
     assert!(in_history.contains("<delay "), "the time from the room stays: {in_history}");
-    // a client that enters again may still show the message
+    // the history has the retraction too, because a client that enters again might still show the message
     assert_eq!(scenario.state.history.len(), 4);
     assert!(String::from_utf8_lossy(&scenario.state.history[3].message).contains("<retract "));
-    // what occupants are told is archived as well, for both versions of the protocol
+    // the retraction is archived as well, with the elements of both versions of the protocol
     let (_, retraction) = scenario.archived.last().expect("a message");
     let retraction = String::from_utf8_lossy(&retraction.message).into_owned();
     for part in ["<retract ", "<apply-to ", "by='hall@conference.im/ann'", "spam"] {

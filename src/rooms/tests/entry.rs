@@ -76,7 +76,7 @@ fn refused_entry_has_the_right_error() {
     let x = JOIN.replace("/>", "><password>x</password></x>");
     assert_eq!(scenario.enter_as("cyd", "cyd", &x).len(), 4);
     check(scenario.send("cyd", "<presence to='hall@conference.im'/>"), &["cyd: not jid-malformed"]);
-    // a user who is not in the room sends presence like an occupant
+    // presence without the `<x/>` for entering, from a user who is not in the room, is answered with an exit
     check(scenario.enter_as("dan", "dan", ""), &["dan: -dan 110 307 333"]);
 }
 

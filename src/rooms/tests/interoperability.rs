@@ -207,7 +207,7 @@ fn vcard_answer_comes_from_the_addressed_nickname() {
         scenario.send("ann", &format!("<iq to='{to}' type='get' id='v:1'>{vcard}</iq>"));
         let request = sent_stanzas(&scenario.last).pop().expect("a request");
         let id = request.id.expect("an id");
-        // the server answers in the name of the account
+        // bob's server answers the vCard request from his bare address
         let to = "hall@conference.im/ann";
         let account = Jid::parse("bob@im").expect("an address");
         scenario.handle(&account, &format!("<iq to='{to}' type='result' id='{id}'>{vcard}</iq>"));
@@ -277,7 +277,7 @@ fn owner_changes_the_avatar_of_the_room() {
     check(scenario.request("ann", "set", &vcard), &[]);
     assert_eq!(scenario.last.vcard_change.as_deref(), Some(vcard.as_bytes()));
     let stored = scenario.last.vcard_change.clone().expect("checked before");
-    // what the room service does after it has stored the vCard
+    // does what the room service does after it has stored the vCard
     let request = format!("<iq to='hall@conference.im' type='set' id='i'>{vcard}</iq>");
     let stanza = Stanza::parse_bytes(request.into()).expect("a stanza");
     let stanza = Stanza { from: Some(jid("ann")), ..stanza };

@@ -406,8 +406,8 @@ fn merged_row_applies_to_occupants() {
     );
 }
 
-/// Merges into `state` a copy of the room, or only the copy's row, that has got a password. `is_same`: the
-/// copy was not created separately.
+/// Merges into `state` another copy of the room, in which a password was set. With `is_row`, only that copy's
+/// row is merged. If `is_same` is `false`, the other copy is a separately created namesake.
 fn merge_password(state: &mut RoomState, is_same: bool, is_row: bool) {
     let known = state.stored.clone();
     let mut other = RoomState::new(state.jid.clone(), known.clone());

@@ -206,7 +206,7 @@ fn operators_change_affiliations_without_being_in_the_room() {
         ],
     );
     assert_eq!(scenario.last.row_action, RoomRowAction::Write);
-    // a moderator who has the role only for this visit keeps it
+    // a moderator whose role does not come from an affiliation keeps the role on becoming a member
     scenario.administer("ann", "nick='cyd' role='moderator'");
     check(
         scenario.administer("operator", "jid='cyd@im' affiliation='member'"),

@@ -81,7 +81,7 @@ fn stored_nicknames_go_on_working() {
         scenario.enter_as(name, nick, JOIN);
         let again = scenario.query("ann", "set", "muc#admin", &reserve(name, nick));
         assert!(again.contains(&"ann: result".to_owned()), "{again:?}");
-        // without the reservation, the occupant's other devices still enter
+        // after the reservation is removed, the occupant's other devices can still enter under the nickname
         scenario.query("ann", "set", "muc#admin", &reserve(name, ""));
         scenario.enter_as(&format!("{name}/2"), nick, JOIN);
         let occupant = scenario.state.occupant_by_nick(nick).expect("inside");

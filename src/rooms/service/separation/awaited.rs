@@ -1,7 +1,7 @@
-//! Records of the sessions that rooms have removed because their nodes fell silent. Every member keeps the
+//! Records of the sessions that rooms have removed because their nodes fell silent. Every node keeps the
 //! records, because a room may move, be unloaded or end before the sessions are back. The room's home node
-//! then collects them. A starting node gets the records from the oldest member. They are only in memory: if
-//! all members are down at once, the sessions are told on their return that they have left.
+//! then collects them. A starting node gets the records from the oldest node. They are only in memory: if all
+//! nodes that have them are down at once, the sessions are told on their return that they have left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,25 +21,25 @@ use crate::parts::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, ro
 use crate::parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::state::RoomState;
 
-/// Tells the other members of a change to a room's record. The room's home node sends it, but any member can
-/// report the end of an account.
+/// Tells the other nodes of a change to a room's record. Usually the room's home node sends it, but any node
+/// can report that an account has ended.
 pub(in crate::service) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Removes and returns a room's records of the sessions on these nodes. With `true`, includes adopted
-/// sessions.
+/// Removes and returns a room's records of the sessions on the given nodes. If the `bool` is `true`, the
+/// answer includes sessions that were adopted.
 pub(in crate::service) const COLLECT: Service<(BareJid, Vec<NodeId>, bool), Awaited> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Asks an older member for the records from before this node's start.
+/// Asks an older node for the records from before this node's start.
 pub(in crate::service) const INHERIT: Service<(), Inheritance> =
     Service::new(57, "occupants awaited so far", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// Size of all records at which further ones are dropped, with a warning. Their sessions are told that
-/// they have left when they are back. Unmeasured default.
+/// The maximum total size of the records. Further records are dropped with a warning, and their sessions are
+/// told on their return that they have left the room. Unmeasured default.
 const BYTES_MAX: usize = 64 << 20;
 
-/// How long a record is kept for collection after its last node has ceased to be silent. Unmeasured default.
+/// How long a record is kept once none of its sessions is on a silent node any more. Unmeasured default.
 const KEPT_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// What is needed to restore a temporary room that has ended while it awaited sessions.
@@ -83,16 +83,16 @@ impl EmptiedRoom {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::service) enum AwaitedChange {
-    /// A backup node has adopted this session, which has the room's messages up to this step. The record from
-    /// the preceding `Lost` then counts only for a copy of the room that lacks the adopted session.
+    /// A backup node has adopted this session, which has got the room's messages up to the given step. The
+    /// session's `Lost` record is then used only by a copy of the room that has not seen the adoption.
     Adopted(Jid, SessionRef, u64),
     Lost(Vec<LostSession>),
-    /// The room was unloaded. Has the last state of a temporary room; a persistent room has its row instead.
+    /// The room was unloaded. Contains its last state if it is temporary; a persistent room is on disk.
     Emptied(Option<Box<EmptiedRoom>>),
     Destroyed,
-    /// The occupants at the time when a node fell silent. The clients of that node go on listing them.
+    /// The occupants at the time when a node fell silent. The clients on that node still show them.
     Listed(Vec<Jid>),
-    /// The present state of a temporary room, in case its two nodes are lost too. `None` if it is persistent.
+    /// A temporary room's state, in case its home and backup nodes are lost too. `None` if it is persistent.
     Kept(Option<Box<EmptiedRoom>>),
     /// These sessions must not come back: the room has expelled them, or their accounts have ended.
     Removed(Vec<Jid>),
@@ -123,7 +123,7 @@ pub(in crate::service) struct Awaited {
 pub(in crate::service) struct Inheritance {
     pub(in crate::service) silent_nodes: Vec<(NodeId, NodeName)>,
     pub(in crate::service) records: Vec<(BareJid, Record)>,
-    /// For how long each node has been silent. Nodes that are beyond `ANY_ROOM_TIME` are left out.
+    /// For how long each node has been silent. Omits nodes whose silence exceeds `ANY_ROOM_TIME`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) times: Option<BTreeMap<NodeId, Duration>>,
 }
@@ -188,7 +188,7 @@ impl AwaitedByRoom {
         record.gone().any(|lost| lost.node().is_some_and(&is_meant))
     }
 
-    /// The founder of a private room of this name that has lost a session.
+    /// If a private room of this name awaits a lost session, returns that room's founder.
     pub(super) fn private_founder(&self, room: &BareJid) -> Option<u32> {
         self.rooms.get(room)?.gone().find_map(|lost| lost.was_private.then_some(lost.founder))
     }
@@ -310,7 +310,7 @@ impl AwaitedByRoom {
         Some(adopted)
     }
 
-    /// Makes the adopted sessions of `nodes` count as lost, for a copy of the room that lacks these
+    /// Makes the adopted sessions of `nodes` count as lost, for a copy of the room that has not seen the
     /// adoptions. Their step numbers are marked as unusable, because that copy counts its steps differently.
     pub(super) fn forget_adoptions(&mut self, room: &BareJid, nodes: &[NodeId]) {
         let Some(Record { awaited, adopted, .. }) = self.rooms.get_mut(room) else { return };
@@ -339,7 +339,7 @@ impl AwaitedByRoom {
         Awaited { lost: back, emptied }
     }
 
-    /// Drops the records that have had no silent node for [`KEPT_TIME`].
+    /// Drops each record in which no session has been on a silent node for the last [`KEPT_TIME`].
     pub(super) fn expire(&mut self, now: Instant, is_silent: impl Fn(NodeId) -> bool) {
         self.rooms.retain(|_, record| {
             if record.nodes().any(&is_silent) {

@@ -1,7 +1,7 @@
 //! Adds messages that only a room's archive has to the room's history, and sends them to its occupants. Such
 //! messages come from a node that ran the room alone and then restarted: it has no copy to merge, only its
-//! disk. The comparison runs after the return of a node, a merge or an incomplete load, until all members
-//! have sent their parts of the archive.
+//! disk. History and archive are compared after a node's return, a merge or an incomplete load of the
+//! history. This is repeated until all nodes have sent their parts of the archive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,11 +30,11 @@ use crate::service::ServiceRef;
 use crate::state::RoomState;
 use crate::state::step::{RoomOutput, RoomStep};
 
-/// Maximum number of archives that a node reads at a time for these comparisons. The tasks of further rooms
-/// wait. Unmeasured default.
+/// Maximum number of archives that a node reads at a time to compare them with histories. Further rooms wait.
+/// Unmeasured default.
 const READING_MAX: usize = 4;
 
-/// The pauses before a comparison is repeated. Unmeasured defaults.
+/// The pauses before a history is compared with its archive again. Unmeasured defaults.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// The part of the room service that compares histories with archives.
@@ -52,12 +52,12 @@ impl HistoryChecks {
         Arc::new(Self { service: service.clone(), returns: AtomicU64::new(0), reading })
     }
 
-    /// Must be called before the rooms learn that the members of the cluster are `now`.
+    /// Updates `returns`. Must be called before the rooms learn of the new cluster members, `now`.
     pub(in crate::service) fn note_returned_nodes(&self, now: &ClusterMembers) {
         let before = self.service.members.lock().clone();
         let has_returned = |member: &ClusterMember| {
             let known = before.as_ref().and_then(|before| before.get(member.node.id));
-            // a replaced node goes from joining to leaving without serving, but still brings its messages
+            // counts a replaced node too: it goes from joining straight to leaving, but brings its messages
             let has_not_served = known.is_none_or(|known| known.state == NodeState::Joining);
             member.state == NodeState::Serving && known != Some(member)
                 || member.state == NodeState::Leaving && has_not_served
@@ -86,21 +86,21 @@ impl HistoryChecks {
         spawn(Arc::clone(self).compare_until_whole(name.clone(), number));
     }
 
-    /// The archive reader of a room. `None` if the room was unloaded, or if a comparison after `number` has
-    /// begun.
+    /// Returns a room's archive reader for the comparison with the id `number`. Returns `None` if the room
+    /// was unloaded, or if a newer comparison has begun.
     fn reader_for_check(&self, name: &BareJid, number: u64) -> Option<RoomReader> {
         self.service.replicas.read(name.as_str(), |home| {
             (home.local.history_check == number).then_some(home.state.archive_reader())
         })?
     }
 
-    /// Whether this node's own copies of the archives have all that the other members have.
+    /// Whether this node's copies of the archives have all records that the other nodes have.
     pub(in crate::service) fn has_whole_archives(&self) -> bool {
         self.service.router.archive().log().is_none_or(|log| log.has_caught_up())
     }
 
-    /// Asks the members for their parts of a room's archive, and returns whether all have answered. Needed
-    /// because [`Self::has_whole_archives`] can be outdated just after the members have changed.
+    /// Asks the other nodes for their parts of a room's archive, and returns whether all have answered.
+    /// Needed because [`Self::has_whole_archives`] can be outdated just after a node has joined or left.
     pub(in crate::service) async fn complete_archive(&self, name: &BareJid) -> bool {
         match self.service.router.archive().log() {
             Some(log) => log.complete(name.as_str()).await,
@@ -116,8 +116,7 @@ impl HistoryChecks {
             if is_whole || !is_compared {
                 let reading = self.reading.acquire().await;
                 let room_reader = self.reader_for_check(&name, number)?;
-                // reads twice the history's length, so that the older messages in the history can be ordered
-                // too
+                // reads twice the history's length, so that even the oldest messages in it can be ordered
                 let count = self.service.config_of(&name).history_max.saturating_mul(2);
                 let is_unread =
                     self.service.read_room(&name, |state| state.home.unread_before > 0)?;
@@ -159,8 +158,7 @@ impl HistoryChecks {
         self.service.run_in_queue(name, job).await?
     }
 
-    /// Returns a predicate: whether catching up gives a session all that it has missed of this room's
-    /// archive.
+    /// Returns a test for whether catching up gives a session all messages that it has missed in this room.
     pub(in crate::service) fn catches_up(&self, name: &BareJid) -> impl Fn(&Jid) -> bool + use<> {
         let is_archived = self.service.has_archive(name);
         let modules = Arc::clone(&self.service.modules);
@@ -200,7 +198,7 @@ impl HistoryChecks {
     }
 
     /// Adds the messages in `archived` that the history lacks. Returns `None` if that has failed. `is_whole`
-    /// says that no member has further messages. Must run in the room's queue.
+    /// says that no other node has further messages. Must run in the room's queue.
     async fn add_late_messages(
         &self,
         name: &BareJid,
@@ -214,8 +212,8 @@ impl HistoryChecks {
         };
         let differs = self.service.read_room(name, |state| compare(state).is_some())?;
         if differs {
-            // merge first: the other side may have banned occupants, and its copy knows who has got its
-            // messages
+            // Merges the room's copies first: the other side of a split might have banned occupants, and its
+            // copy knows which sessions already have that side's messages.
             self.service.open_room(name).await.ok()?;
             self.service.separations.unite(name, self.service.router.me()).await.ok()?;
             if let Some(history) = self.service.read_room(name, compare).flatten() {

@@ -29,7 +29,7 @@ pub(in crate::service) const CORRECT_LISTS: Service<DoubtfulLists, Option<Vec<Ji
 /// Number of rooms that a node asks at a time. Unmeasured default.
 const ROOMS_MAX: usize = 4;
 
-/// Maximum number of exits that a viewer gets, so that they fit into its outbox. Unmeasured default.
+/// Maximum number of exit presences for one viewer, so that they fit into its outbox. Unmeasured default.
 const EXITS_MAX: usize = 2_000;
 
 /// The sessions of one node in a room, and the occupants that they might show wrongly.
@@ -38,7 +38,7 @@ pub(in crate::service) struct DoubtfulLists {
     pub(in crate::service) room: BareJid,
     pub(in crate::service) viewers: Vec<Jid>,
     pub(in crate::service) changed: BTreeSet<FullJid>,
-    /// Whether all other occupants are shown correctly.
+    /// Whether the viewers show all occupants correctly, apart from those in `changed`.
     pub(in crate::service) is_complete: bool,
 }
 
@@ -63,7 +63,7 @@ impl DoubtfulLists {
 }
 
 impl Separations {
-    /// Notes the occupants that a client lists wrongly if it misses `step`.
+    /// Records the occupants that `step` changes, so that the lists of clients that miss it can be corrected.
     pub(in crate::service) fn note_changed_occupants(&self, name: &BareJid, step: &RoomStep) {
         for change in &step.changes {
             let address = match change {
@@ -122,7 +122,8 @@ impl Separations {
         let name = lists.room.as_str();
         let answer = self.service.modules.cluster.call_home(CORRECT_LISTS, name, &lists).await;
         let Ok(Some(outside)) = answer else { return false };
-        // probes the viewers that are outside: unlike this call, a probe cannot overtake a client's entry
+        // The viewers that were not in the room send it a probe to learn that. The call above might have
+        // overtaken a client's entry, but a probe cannot.
         for session in outside.iter().filter_map(|jid| sessions.get(jid)) {
             self.service.probe_rooms(session, &DeliveryToken::default(), |room| room == name);
         }

@@ -1,13 +1,13 @@
-//! Lets a session remember which private room it is in, by a **mark** with the room's creation. Otherwise the
-//! session knows only the room's name, and an open namesake would take the session for an occupant. The mark
-//! is a [`RoomFact`]. If the session forgets it, the room's next message or presence sets it again.
+//! Lets a session remember which private room it is in, by a **mark** with that room's `Creation` number.
+//! With only the room's name, a non-private namesake would take the session for its occupant. The mark is a
+//! [`RoomFact`]. If the session forgets it, the room's next message or presence sets it again.
 
 use jabiru_session_manager::dedup::{DedupWindow, RoomFact};
 use jabiru_session_manager::session::BoundSession;
 
 use crate::parts::creation::Creation;
 
-/// The creations in the marks for `room`, the latest last.
+/// Returns the `Creation` numbers in a session's marks for `room`, the latest last.
 fn creations(known: &DedupWindow, room: &str) -> impl Iterator<Item = u32> {
     known.values_of(RoomFact::InPrivateRoom, room).filter_map(|value| value.try_into().ok())
 }
@@ -27,7 +27,7 @@ pub(in crate::service) fn forget(session: &BoundSession, room: &str) {
     );
 }
 
-/// The creation of the private room of this name that `session` is in.
+/// If `session` is in a private room of this name, returns the `Creation` that identifies that room.
 pub(in crate::service) fn latest(session: &BoundSession, room: &str) -> Option<Creation> {
     creations(&session.dedup_window(), room).last().map(Creation)
 }

@@ -14,14 +14,14 @@ use crate::service::MucService;
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 
 impl MucService {
-    /// Stores a room's unstored tags, but waits only briefly. After a failure, the next stanza tries again,
-    /// also at another home node. Must run in the room's queue.
+    /// Writes a room's `unstored_tags` to the store, and waits only briefly for the result. After a failure,
+    /// the next stanza tries again, even if the room has moved to another node. Must run in the room's queue.
     pub(in crate::service) async fn keep_private_messages(&self, name: &BareJid) -> Option<()> {
         let is_due = self.replicas.read(name.as_str(), |home| {
             !home.local.is_storing_tags && !home.state.home.unstored_tags.is_empty()
         })?;
         let durable = &self.modules.durable;
-        // the room must not wait for the database
+        // does not try while the database is unreachable, because the room would have to wait
         if !is_due || durable.is_in_database() && durable.database_status()?.away_since.is_some() {
             return None;
         }

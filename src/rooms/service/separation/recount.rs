@@ -25,13 +25,12 @@ use crate::state::RoomState;
 /// The counts that are corrected: those that are shown, or compared with a limit.
 const KINDS: [Counted; 3] = [Counted::Members, Counted::Registrations, Counted::Wearers];
 
-/// Number of rows that are read at a time.
 const PAGE_ROWS: usize = 1_000;
 
-/// With this many counted rooms, all are forgotten and counted again. This is an unmeasured default.
+/// The capacity of `CountedRooms`. When full, it is cleared, and rooms are counted again. Unmeasured default.
 const ROOMS_MAX: usize = 100_000;
 
-/// The rooms that this node has counted while the cluster had these members.
+/// The rooms whose rows this node has recounted since the cluster's membership last changed to `members`.
 #[derive(Debug, Default)]
 pub(in crate::service) struct CountedRooms {
     members: Weak<ClusterMembers>,
@@ -90,7 +89,7 @@ impl MucService {
             return debug!(%error, room = %name, "cannot count the rows of a room");
         }
         self.counted_rooms.lock().with(&members).insert(name.clone());
-        // reads the new numbers; a failure shows when the request is handled
+        // reloads the corrected counts; if that fails, handling the request reports the error
         let _ = self.open_room(name).await;
     }
 

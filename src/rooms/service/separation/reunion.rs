@@ -1,7 +1,7 @@
 //! Reunites rooms after a network split. A room might have removed occupants on one side, and must not report
 //! that to the clients of the other side. So a session is told that it is not in the room only after the
-//! copies are merged. Doubtful presence in the queue of an adopted session is dropped, and `occupant_lists`
-//! sends the correct presence.
+//! copies are merged. Presence that might be true on only one side is dropped from the queues of adopted
+//! sessions, and `occupant_lists` sends the correct presence.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -88,8 +88,8 @@ impl Separations {
             .then_some(owner)
     }
 
-    /// Waits for the nodes that are about to become members, whose copies and sessions are out of reach
-    /// until then. `caller` is a node that has reached this one, and may still count as lost.
+    /// Waits for the nodes that are about to join, whose copies of the room and sessions are out of reach
+    /// until then. Also waits for `caller`, which has contacted this node but might still count as silent.
     pub(in crate::service) async fn wait_for_members(&self, name: &BareJid, caller: NodeId) {
         let (cluster, key) = (&self.service.modules.cluster, name.as_str());
         let arrival = Some(self.latest_arrival());
@@ -109,7 +109,7 @@ impl Separations {
         }
     }
 
-    /// Merges the other copies of an open room into this one, unless that was done since this node last met
+    /// Merges the other copies of a loaded room into this one, unless that was done since this node last met
     /// another node. For `caller`, see [`Self::wait_for_members`]. Must run in the room's queue.
     pub(in crate::service) async fn unite(
         &self,
@@ -134,7 +134,7 @@ impl Separations {
         Ok(())
     }
 
-    /// Opens and unites a room, if this node is its home node. Must run in the room's queue.
+    /// Loads a room and merges its copies, if this node is its home node. Must run in the room's queue.
     pub(super) async fn open_united(&self, name: &BareJid) -> Option<()> {
         let me = self.service.router.me();
         (self.service.router.home_node_of(name) == me).then_some(())?;
@@ -153,8 +153,8 @@ impl Separations {
         let is_back = |node| self.service.modules.cluster.members().contains(node);
         let is_corrected = session.stream.adoption().is_some_and(|from| is_back(from.node))
             || self.service.modules.sessions.is_catching_up.load(Ordering::Relaxed);
-        // When the client's own exit is dropped, its earlier entry is dropped too. In the queue, the dropped
-        // exit might have replaced a true one, and the client would then believe that it is in the room.
+        // When the client's own exit is dropped, its earlier entry is dropped too. That exit might have
+        // replaced a real one in the queue, and the entry alone would show the client as an occupant.
         let mut exited: Vec<Jid> = Vec::new();
         for part in queue.iter_mut().rev() {
             for item in std::mem::take(*part).into_iter().rev() {

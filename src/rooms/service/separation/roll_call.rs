@@ -51,8 +51,7 @@ pub(in crate::service) struct Attendees {
     /// already reach such a node again, and then ignores the adopted session.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) adopted: Option<BTreeMap<SessionNumber, NodeId>>,
-    /// The sessions that are in a private room, with the room's creation. Can be encoded only if `adopted` is
-    /// set.
+    /// The sessions that are in a private room, with that room's `Creation`. Needs `adopted` to be `Some`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) private_rooms: Option<BTreeMap<SessionNumber, u32>>,
 }
@@ -61,7 +60,7 @@ pub(in crate::service) struct Attendees {
 /// share one cluster barrier. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of rounds after which a session that is still moving is left to the next roll call.
+/// Maximum number of rounds in a roll call. A session that still moves between nodes waits for the next call.
 const ROUNDS_MAX: usize = 60;
 
 /// How long after a merge a room might list the wrong one of two sessions with the same address. This is
@@ -72,7 +71,7 @@ const DOUBT_TIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::service) struct ListedSession {
     pub(in crate::service) jid: Jid,
-    /// Its address in the room.
+    /// The session's occupant address in the room.
     pub(in crate::service) address: Jid,
     pub(in crate::service) session_ref: SessionRef,
 }
@@ -117,13 +116,13 @@ impl Attendance {
         self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
     }
 
-    /// Whether the session with this address is in a private room that is not the one of `creation`.
+    /// Whether the session with this address is in a private namesake of the room that `creation` identifies.
     pub(super) fn is_in_private_namesake(&self, jid: &Jid, creation: Creation) -> bool {
         self.private_rooms.get(jid).is_some_and(|other| !other.is_same_as(creation))
     }
 }
 
-/// The addresses of the sessions that two copies of a room do not both list under one nickname.
+/// Returns the addresses of the sessions that only one copy of a room lists, or whose nicknames differ.
 pub(in crate::service) fn disputed_sessions(ours: &RoomState, theirs: &RoomState) -> Vec<Jid> {
     let address =
         |side: &RoomState, jid: &Jid| side.occupant_by_jid(jid).map(|it| it.address.clone());
@@ -166,7 +165,7 @@ impl RollCall {
         }
         let this = Arc::clone(self);
         spawn(async move {
-            // waits briefly, so that one check covers the reports of all members that had given this node up
+            // waits briefly, so that one check covers the reports of all nodes that had given this node up
             aligned_sleep(ROUND_INTERVAL).await;
             this.is_check_due.store(false, Ordering::Relaxed);
             let mut names = Vec::new();
@@ -214,7 +213,7 @@ impl RollCall {
                 continue;
             };
             if let Some(from) = session.stream.adoption() {
-                // the node of the original session answers for it
+                // skips an adopted session if its original's node is back: that node answers for the client
                 if members.contains(from.node) {
                     continue;
                 }
@@ -254,7 +253,7 @@ impl RollCall {
             !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
         });
         if !listed.is_empty() {
-            // `repeat_exit` needs the rows of the sessions that the other side has adopted
+            // updates the session table, in which `repeat_exit` looks for the other side's adoptions
             self.service.modules.cluster.barrier().await;
         }
         listed
@@ -272,17 +271,17 @@ impl RollCall {
         Some(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid.clone()]), exit))
     }
 
-    /// Whether the session `ended` might still exist, because its end was only inferred from a node's
-    /// silence. `reporter` is the node that has sent the end. It is `None` if the report was forwarded, and
-    /// this node if the report was retried.
+    /// Whether the session `ended` might still exist, because it was reported as ended only after its node
+    /// fell silent. `reporter` is the node that has sent the report: `None` if the report was forwarded, and
+    /// this node if it was retried.
     fn may_be_presumed(&self, ended: SessionRef, reporter: Option<NodeId>) -> bool {
         reporter != Some(ended.owner)
             || ended.owner == self.service.router.me()
                 && self.service.modules.sessions.local(ended.number).is_some()
     }
 
-    /// Whether `input` reports the end of a session whose client may still be in the room: with another
-    /// session from the other side of a split, or because the end was only inferred from a silence.
+    /// Whether `input` reports that a session has ended although its client might still be in the room. The
+    /// client might use a session from the other side of a split, or its node might only have been silent.
     pub(in crate::service) fn is_doubtful_end(
         &self,
         name: &BareJid,
@@ -306,8 +305,8 @@ impl RollCall {
         is_doubtful == Some(true)
     }
 
-    /// Returns a probe to handle in place of a [doubtful end](Self::is_doubtful_end), if the client is in the
-    /// room.
+    /// Checks a report that a session has ended (`end`, see `is_doubtful_end`). If the client is still in the
+    /// room, returns a probe from its surviving session, which the room handles instead of the report.
     pub(in crate::service) async fn probe_of_survivor(
         self: &Arc<Self>,
         name: &BareJid,
@@ -416,7 +415,8 @@ impl RollCall {
                         leave(is_continued);
                     }
                     drop(sent_presence);
-                    // the probe reports a new session, or makes a client with another nickname enter again
+                    // Probes the room, so that it records the client's new session. If the room lists the
+                    // client under a wrong nickname, its answer makes the client enter again.
                     if !is_there || only != session_ref {
                         let is_asking = |room: &str| room == address.bare_str();
                         self.service.probe_rooms(&session, &DeliveryToken::default(), is_asking);

@@ -1,8 +1,8 @@
-//! Keeps sessions in their rooms while nodes are silent. If both nodes of a room are out of reach, another
-//! node loads the room from its disk as a **stand-in**, and readmits the sessions that write to it
-//! (`readmission`). A session whose right to enter cannot be checked gets temporary errors. It is told that
-//! it has left only when the silent nodes have restarted or were removed, and no member has a record of it
-//! (`awaited`).
+//! Keeps sessions in their rooms while nodes are silent. If a room's home node and backup node are both out
+//! of reach, another node loads the room from its disk as a **stand-in**, and readmits the sessions that
+//! write to it (`readmission`). A session whose right to enter cannot be checked gets temporary errors. It is
+//! told that it has left only when the silent nodes have restarted or were removed, and no node has a record
+//! of the session (`awaited`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,30 +46,30 @@ use crate::service::separation::awaited::{
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// For this time after a node falls silent, any room might be running there. Afterwards, this is assumed only
-/// of rooms whose home node or backup node it was. Otherwise a dead host would hide the loss of other rooms.
-/// Unmeasured default.
+/// For this long after a node falls silent, any room might be running there. Afterwards, this is assumed only
+/// of rooms whose home node or backup node it was. Otherwise one dead host would keep the occupants of every
+/// lost room waiting. Unmeasured default.
 const ANY_ROOM_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// How often this node checks whether a silent node was removed from the cluster. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A recalled session (`readmission`) is sent the archived messages up to this age, which covers a standstill
+/// A session that a stand-in readmits is sent the archived messages up to this age, which covers a standstill
 /// of its node. It gets older messages when the silent nodes are back. Unmeasured default.
 const UNDELIVERED_SECONDS_MAX: u64 = 60;
 
 /// The id of a probe by which a session's node tells a room that it no longer waits for the silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
-/// The id of a probe from a session that was adopted from a silent node. The room's node may notice the
-/// silence only later.
+/// The id of a probe from a session that was adopted from a silent node. The id tells the room of the
+/// adoption, because the room's node might not have noticed the silence yet.
 pub(in crate::service) const ADOPTED_ID: &str = "jabiru-session-adopted";
 
 #[derive(Debug)]
 struct SilentNode {
     id: NodeId,
     name: NodeName,
-    /// The members just before the node fell silent. `None` if that was before this node started.
+    /// The cluster members just before the node fell silent. `None` if that was before this node started.
     members: Option<Arc<ClusterMembers>>,
     /// When it fell silent, until [`ANY_ROOM_TIME`] is over.
     since: Option<Instant>,
@@ -84,7 +84,7 @@ impl SilentNode {
             || members.backup_node(room.as_bytes(), home) == Some(self.id)
     }
 
-    /// The members as they would be if the silent node came back.
+    /// Returns the cluster members as they would be if the silent node came back.
     fn among(&self, now: &ClusterMembers) -> ClusterMembers {
         let node = ClusterNode { id: self.id, name: self.name.clone() };
         let member = ClusterMember { node, state: NodeState::Serving, arrival: 0 };
@@ -92,7 +92,7 @@ impl SilentNode {
     }
 }
 
-/// The former members that may still have rooms.
+/// The silent nodes, on which rooms might still be running.
 #[derive(Debug, Default)]
 struct SilentNodes {
     nodes: Vec<SilentNode>,
@@ -101,7 +101,7 @@ struct SilentNodes {
     is_watched: bool,
     /// Whether a node was given up, and the rooms have not been told yet.
     has_lost_one: bool,
-    /// The oldest node that was asked for its records.
+    /// The oldest node that this node has asked for its records of awaited sessions (`INHERIT`).
     inherited_from: Option<NodeId>,
 }
 
@@ -114,8 +114,9 @@ impl SilentNodes {
         self.nodes.iter().any(|node| node.may_have(room, now))
     }
 
-    /// Forgets the nodes that are back, have restarted or were removed. Returns whether to tell the rooms now
-    /// that nodes were given up. That waits until all remaining nodes have been silent for `ANY_ROOM_TIME`.
+    /// Forgets the nodes that are back, have restarted or were removed. Returns `true` if rooms must now be
+    /// told to stop waiting for a node, which is postponed while any node has been silent for less than
+    /// `ANY_ROOM_TIME`.
     fn review(&mut self, now: &ClusterMembers, is_removed: impl Fn(&NodeName) -> bool) -> bool {
         self.nodes.retain(|node| !now.contains(node.id));
         self.nodes.retain_mut(|node| {
@@ -132,7 +133,7 @@ pub(super) fn gives_up(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Presence(PresenceType::Probe) && stanza.id.as_deref() == Some(GIVEN_UP_ID)
 }
 
-/// The error for an occupant who waits for the room. It makes no client leave (XEP-0410 §3.2).
+/// The error for an occupant whose room is out of reach. It does not make clients leave (XEP-0410 §3.2).
 pub(in crate::service) fn out_of_reach() -> StanzaError {
     StanzaError::from(StanzaCondition::RemoteServerTimeout)
         .with_type(ErrorType::Wait)
@@ -152,7 +153,7 @@ impl Separations {
         Arc::new(Self { service: service.clone(), silent_nodes: Mutex::default() })
     }
 
-    /// Must be called before the rooms learn that the members of the cluster are `now`.
+    /// Records newly silent nodes. Must be called before the rooms learn of the new cluster members, `now`.
     pub(in crate::service) fn note_silent_nodes(&self, now: &ClusterMembers) {
         self.inherit_awaited(now);
         let Some(before) = self.service.members.lock().clone() else { return };
@@ -169,7 +170,7 @@ impl Separations {
         self.review_silent_nodes(now);
     }
 
-    /// Starts to fetch the records of the oldest member, unless a member at least as old was asked before.
+    /// Starts to fetch the `awaited` records from the oldest node, unless it or an older one was asked.
     fn inherit_awaited(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         let asked = silent.inherited_from.unwrap_or(now.me());
@@ -182,7 +183,7 @@ impl Separations {
             match this.service.modules.cluster.call(INHERIT, oldest, &()).await {
                 Ok(inheritance) => this.add_inheritance(inheritance),
                 Err(error) => {
-                    // forgets the attempt, so that the next change of the members leads to another call
+                    // forgets the attempt, so that the next change of the membership leads to another call
                     this.silent_nodes.lock().inherited_from = None;
                     let members = this.service.modules.cluster.members();
                     if members.contains(oldest) {
@@ -199,8 +200,8 @@ impl Separations {
         if silent_nodes.is_empty() {
             return;
         }
-        // notes the occupants here too: the nodes that saw them leave might all restart before the lists are
-        // corrected
+        // Marks the recorded occupants as changed on this node too (`occupant_lists`). The nodes that saw
+        // them leave might all restart before the clients' lists are corrected.
         for address in records.iter().flat_map(|(_, record)| record.addresses()) {
             self.service.router.presence.note_change(address);
         }
@@ -228,8 +229,7 @@ impl Separations {
         }
     }
 
-    /// Starts `watch_silent_nodes` unless it runs. Must be called after nodes or records were added to
-    /// `silent`.
+    /// Starts `watch_silent_nodes` unless it runs. Must be called after adding nodes or records to `silent`.
     fn follow_change(&self, silent: &mut SilentNodes) {
         if !std::mem::replace(&mut silent.is_watched, true) {
             spawn(Arc::clone(&self.service.separations).watch_silent_nodes());
@@ -253,7 +253,7 @@ impl Separations {
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         for back in silent.nodes.iter().filter(|it| it.members.is_none() && now.contains(it.id)) {
-            // marks the occupants as changed, because all members that saw them leave might have restarted
+            // marks the occupants for `occupant_lists`: all nodes that saw them leave might have restarted
             for (_, record) in silent.awaited.records_of(|node| node == back.id) {
                 record
                     .addresses()
@@ -283,7 +283,7 @@ impl Separations {
         });
     }
 
-    /// Whether a room that no member has may be running on a node that is out of reach.
+    /// Whether `room`, if no reachable node has it, might be running on a silent node.
     pub(in crate::service) fn has_silent_nodes(&self, room: &str) -> bool {
         let now = self.service.modules.cluster.members();
         let before = self.service.members.lock().clone();
@@ -349,8 +349,8 @@ impl Separations {
         false
     }
 
-    /// Makes the room await a session on a silent node, if `input` reports the session's adoption or its end,
-    /// or the end of its adopted copy. The client might still be connected to the silent node.
+    /// Makes the room await a session on a silent node, where the client might still be connected. Acts only
+    /// if `input` reports that the session was adopted, or that it or its adopted copy has ended.
     pub(in crate::service) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
@@ -405,8 +405,8 @@ impl Separations {
         }
     }
 
-    /// Adds the room's present and recent occupants to its record, because the clients on silent nodes might
-    /// still list them. Runs once for each change of the members, or again if the record is gone.
+    /// Adds the room's present and recent occupants to its `awaited` record, because clients on silent nodes
+    /// might still show them. Runs once for each change of cluster members, or if the record is gone.
     fn note_listed(&self, name: &BareJid) {
         let now = Some(self.service.modules.cluster.members());
         let is_new = self.service.replicas.update(name.as_str(), |home| {
@@ -432,8 +432,8 @@ impl Separations {
         self.change_awaited(name, AwaitedChange::Kept(kept.flatten()));
     }
 
-    /// Updates the record of a room after `step`, if the room awaits sessions. `is_unloaded`: the step
-    /// leaves the room unused.
+    /// Updates a room's `awaited` record after `step`. `is_unloaded` says that the step leaves the room
+    /// unused.
     pub(in crate::service) fn note_step(&self, name: &BareJid, step: &RoomStep, is_unloaded: bool) {
         let is_recorded = || self.silent_nodes.lock().awaited.knows(name);
         if !step.removed.is_empty() && is_recorded() {
@@ -458,8 +458,8 @@ impl Separations {
         } else if has(|it| matches!(it, RoomChange::Occupant(_)))
             && self.service.read_room(name, is_temporary) == Some(true)
         {
-            // sends the record again: the new session's node might have an outdated one, from a former room
-            // of this name
+            // Sends the room's record to all nodes again. The entering session's node might have an outdated
+            // record, from a former room of this name.
             self.note_listed(name);
         }
     }
@@ -492,7 +492,7 @@ impl Separations {
             self.silent_nodes.lock().awaited.end_affiliations(&unused);
         }
         for (room, jid) in sessions.into_iter().filter(|(_, jid)| unused.contains(&jid.bare())) {
-            // tells all members, because a notice of the session's end might still be on its way to them
+            // tells all nodes, because they might still receive a record of the session as lost
             self.change_awaited(&room, AwaitedChange::Removed(vec![jid]));
         }
         Ok(())
@@ -503,7 +503,7 @@ impl Separations {
         silent.awaited.awaits(name, |node| silent.contains(node))
     }
 
-    /// The founder of a private room of this name that awaits a lost session.
+    /// If a private room of this name awaits a lost session, returns that room's founder.
     pub(in crate::service) fn awaited_private_founder(&self, name: &BareJid) -> Option<u32> {
         self.silent_nodes.lock().awaited.private_founder(name)
     }
@@ -539,8 +539,9 @@ impl Separations {
     async fn collect_returning(&self, name: &BareJid) -> Awaited {
         let cluster = &self.service.modules.cluster;
         let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
-        // Collects adopted sessions too if this room is a stand-in that cannot readmit their originals. The
-        // room's copy that lists the adopted sessions is out of reach.
+        // A stand-in of a temporary or password-protected room cannot readmit sessions by itself. It also
+        // collects those that were adopted, because the room's copy that has seen the adoptions is out of
+        // reach.
         let with_adopted = self.service.read_room(name, |state| {
             let settings = &state.stored.settings;
             state.home.is_stand_in && !(settings.is_persistent && settings.password.is_empty())
@@ -642,8 +643,8 @@ impl Separations {
             missed.retain(|it| matches!(it, RoomOutput::Stanza(_, past) if !has_stanza_id(past)));
         }
         self.service.history_checks.send_from_history(name, missed).await;
-        // Sends the subject, because catching up does not. A recalled session is skipped: it might know a
-        // later subject than the disk has.
+        // Sends the subject, because catching up does not. Skips a session that a stand-in has readmitted: it
+        // might know a later subject than the stand-in has read from disk.
         let subject = self.service.read_room(name, |state| state.stored.subject.clone())?;
         if !subject.is_empty() && !session.is_recalled() {
             let to = RoomRecipients::Addresses(vec![session.jid]);
@@ -655,8 +656,8 @@ impl Separations {
         Some(())
     }
 
-    /// Tells the recalled sessions that they have left. Their clients list occupants that no node knows any
-    /// more, and only a new entry corrects those lists.
+    /// Tells the sessions that a stand-in has readmitted that they have left. Their clients show occupants
+    /// that no node knows any more, and only a new entry corrects those lists.
     async fn dismiss_recalled(&self, name: &BareJid) {
         let dismiss = |state: &mut RoomState| {
             let mut recalled = Vec::<SessionRef>::new();

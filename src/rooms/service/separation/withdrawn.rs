@@ -9,7 +9,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::service::MucService;
 
-/// The sending node that keeps the stanza of `token`, and sends it elsewhere if it gives this node up.
+/// Returns the node that has sent the stanza of `token`, if it would resend it elsewhere on losing this node.
 pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
     match token.duty() {
         Some(Duty::Ack(ack_duty, _)) if !ack_duty.is_released() => Some(ack_duty.from()),
@@ -18,8 +18,8 @@ pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
 }
 
 impl MucService {
-    /// Whether the stanza of the running job was withdrawn. After a standstill, this waits for the
-    /// members. `keeper` is the result of [`keeper_of`].
+    /// Whether the stanza of the running job was withdrawn. After a standstill, first waits for the other
+    /// nodes to report whether they had given this node up. `keeper` is the result of [`keeper_of`].
     pub(in crate::service) async fn is_withdrawn(
         &self,
         stanza: &Stanza,
@@ -31,8 +31,8 @@ impl MucService {
         let absences = &self.router.adoption.absences;
         standstill.settled().await;
         absences.wait_for_reports().await;
-        // Counts only reports that have arrived since the standstill began. The report of an earlier absence
-        // can arrive after this stanza, although it was sent before.
+        // Finds the nodes that have reported, since the standstill began, that they had given this node up.
+        // Earlier reports do not count: one that was sent before this stanza can still arrive after it.
         let given_up_by = absences.given_up_by(first.start);
         let is_withdrawn = match keeper {
             Some(keeper) => given_up_by.contains(&keeper),
