@@ -25,7 +25,7 @@ use crate::stanzas::pages::{PagePlace, PageRequest};
 use crate::stanzas::{self, PresenceDetails};
 use crate::state::step::{RoomChange, RoomRecipients};
 
-/// A lower bound for the size of an `<item/>` in a list of affiliations.
+/// A lower bound for the size of an `<item/>` in a list of affiliations, in bytes.
 const ITEM_BYTES_MIN: usize = 32;
 
 /// A requested change of a role or an affiliation. `parse_item` has checked the sender's right to make it.
@@ -81,8 +81,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Whether this is the repetition of a request by which the sender has lowered its own affiliation. The
-    /// repetition would otherwise be refused, because the sender has lost the right to make it.
+    /// Whether the client has sent again a request by which it has already lowered its own affiliation. Such
+    /// a request gets a result, although the sender has lost the right to make it.
     fn repeats_resignation(&self, items: &[&Element]) -> bool {
         let own = self.authority();
         let is_done = |item: &&Element| {
@@ -240,7 +240,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Refuses a request that would make the room send too much.
+    /// Refuses a request whose announcements would exceed the limits on the stanzas for one request.
     ///
     /// A request with one item that concerns one occupant is never refused. Neither is a single item that
     /// only removes occupants, such as the ban of a flooding domain. Each occupant can be removed only once,
@@ -378,7 +378,7 @@ impl RoomHandler<'_> {
         self.plan_removals(occupants.len());
         let RoomSettings { is_members_only, is_moderated, .. } = self.state.stored.settings;
         if occupants.is_empty() && from != to {
-            // no invitation is sent: clients that add members invite them themselves
+            // a new member gets no invitation from the room: the client that adds a member also invites it
             return self.announce_affiliation(account, &announced);
         }
         if from != to {
@@ -471,7 +471,7 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Keeps only the last of the items that name the same nickname or the same account.
+/// Keeps only the last item for each nickname and for each account.
 fn last_of_each_target(mut items: Vec<AdminItem>) -> Vec<AdminItem> {
     let (mut nicks, mut accounts) = (HashSet::new(), HashSet::new());
     items.reverse();

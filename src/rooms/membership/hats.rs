@@ -1,5 +1,5 @@
-//! Hats (XEP-0317): titles that the admins of a room give to accounts, and that the room adds to
-//! their presence. The commands keep no state between the form and its submission.
+//! Hats (XEP-0317): titles that the admins of a room give to accounts, and that the room adds to their
+//! presence. Hats are managed by ad-hoc commands, which keep no state between a form and its submission.
 
 use jabiru_cluster::support::hash::stable_hash;
 use jabiru_xml::element::Element;
@@ -21,7 +21,7 @@ use crate::rows::tables::{Counted, HATS, Hat, WORN_HATS, WornHats};
 use crate::stanzas::PresenceDetails;
 use crate::stanzas::fan_out::FanOut;
 
-/// The `FORM_TYPE` of the commands, and the beginning of their nodes.
+/// The `FORM_TYPE` of the hat commands, and the prefix of their `node` attributes.
 const HAT_COMMANDS: &str = "urn:xmpp:hats:commands";
 
 const TITLE: &str = "hats#title";
@@ -36,7 +36,7 @@ const WORN_MAX: usize = 8;
 const WEARERS_MAX: usize = 1_000;
 const TEXT_BYTES_MAX: usize = 256;
 
-/// The maximum size of the values in the list of worn hats. Further entries are left out.
+/// The maximum size of the texts in the answer that lists who wears which hat. Later entries are left out.
 const LISTED_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ enum HatCommand {
     ListAssigned,
 }
 
-/// Each command, with the last part of its node and the name that users see.
+/// Each command, with the last part of its `node` attribute and the name that users see.
 const ALL: [(HatCommand, &str, &str); 6] = [
     (HatCommand::Create, "create", "Create or change a hat"),
     (HatCommand::Destroy, "destroy", "Destroy a hat"),
@@ -202,7 +202,7 @@ impl RoomHandler<'_> {
         if uri.is_empty() { Err(bad_payload("the URI of the hat is missing")) } else { Ok(uri) }
     }
 
-    /// Creates, changes or destroys a hat. Returns `false` if rows have to be stored first.
+    /// Creates, changes or destroys a hat. Returns `false` if the change is not stored yet (`store_rows`).
     fn change_hat(
         &mut self,
         command: HatCommand,
@@ -259,7 +259,7 @@ impl RoomHandler<'_> {
         Ok(true)
     }
 
-    /// Gives or takes a hat. Returns `false` if rows have to be stored first.
+    /// Assigns or unassigns an account's hat. Returns `false` if the change is not stored yet (`store_rows`).
     fn change_worn_hats(
         &mut self,
         command: HatCommand,

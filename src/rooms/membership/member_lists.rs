@@ -21,8 +21,8 @@ use crate::stanzas::pages::{PAGE_MAX, PagePlace, PageRequest, answer_set};
 use crate::stanzas::{self, LIST_VERSIONS};
 use crate::state::RoomState;
 
-/// The maximum length of a list for a client that does not ask for pages. If the list is longer, the client
-/// gets only the first page. A room of version 0.1.0 cannot have this many entries.
+/// The most entries that a client gets if it does not ask for pages: of a longer list, it gets only this
+/// first page. The limit is higher than the number of affiliations that version 0.1.0 allowed in a room.
 const UNPAGED_MAX: usize = 20_000;
 
 /// The maximum length of the list of affiliations that a client gets on entering. If the list is longer, the
@@ -32,13 +32,14 @@ const VERSIONED_MAX: usize = 5_000;
 /// A list sent on entering is split into messages of about this size, which other servers accept.
 const MESSAGE_BYTES: usize = 64 << 10;
 
-/// The message size for clients of this server. It is larger because Movim keeps only a list's last message.
+/// Replaces `MESSAGE_BYTES` for clients of this server. It is larger, because the client Movim keeps only the
+/// last message of a list.
 const LOCAL_MESSAGE_BYTES: usize = 240 << 10;
 
 type Entries = Vec<(BareJid, AffiliationEntry)>;
 
 impl RoomState {
-    /// The number of rows in [`MEMBERS`] that no entry in the room's own row overrides.
+    /// Counts the room's rows in [`MEMBERS`], except those that an entry in the room's own row overrides.
     pub(crate) fn members_in_rows(&self, access: RowAccess<'_>) -> Result<usize, StoreError> {
         let mut count = self.home.rows.count(Counted::Members);
         for account in self.stored.affiliations.keys() {
@@ -167,8 +168,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends the list in one or more messages. Each message but the last names a version (`until`) that the
-    /// room never has, so a client that misses the rest gets the whole list again.
+    /// Sends the list in one or more messages. Only the last message has the real version in `until`; the
+    /// others have made-up versions. So a client that misses the last message gets the whole list next time.
     fn send_list_messages(&mut self, entries: &Entries, version: &str) {
         let mut parts = vec![Vec::new()];
         let bytes_max = if self.context.is_local { LOCAL_MESSAGE_BYTES } else { MESSAGE_BYTES };

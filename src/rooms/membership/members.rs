@@ -49,8 +49,8 @@ fn can_be_row(account: &BareJid, entry: &AffiliationEntry) -> bool {
 }
 
 impl StoredRoom {
-    /// The members beyond `INLINE_MEMBERS_MAX` that are to leave the room's own row, and the changes that
-    /// write their rows in `MEMBERS`.
+    /// Selects the members beyond the first `INLINE_MEMBERS_MAX`, which are to move from the room's own row
+    /// to `MEMBERS`. Returns their addresses, and the changes that write their new rows.
     pub(crate) fn surplus_members(
         &self,
         room: &BareJid,
@@ -79,8 +79,8 @@ impl StoredRoom {
         let (accounts, mut rows) =
             self.surplus_members(room, Founder::ANY, RowAccess::default())?;
         accounts.iter().for_each(|account| drop(self.affiliations.remove(account)));
-        // without its row in `INDEXED`, a room is indexed again by nodes of 0.3.0. The removal comes last, so
-        // that they find all rows of members.
+        // removing the room's row in `INDEXED` makes nodes of version 0.3.0 add the room to its members'
+        // `ACCOUNT_ROOMS` again. The removal comes last, so that those nodes find the rows of all members.
         rows.push(INDEXED.remove(room.as_str(), &()));
         Ok(rows)
     }
@@ -261,7 +261,7 @@ impl RoomHandler<'_> {
         Ok(nick)
     }
 
-    /// The account that has reserved `nick` as a subscriber, in `MEMBERS` or by a registration.
+    /// Returns the account that has reserved `nick` by a subscription, a row in `MEMBERS` or a registration.
     pub(super) fn nick_holder(&self, nick: &FoldedNick) -> Result<Option<BareJid>, StoreError> {
         let rows = &self.state.home.rows;
         let subscriber = rows.subscribers.holder(nick);

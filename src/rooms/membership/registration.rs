@@ -26,8 +26,8 @@ const NICK: &str = "muc#register_roomnick";
 /// The field by which an account asks to hear of messages while it is away.
 const OFFLINE: &str = "{http://tigase.org/protocol/muc}offline";
 
-/// The most by which a room's registrations can outnumber its members. At this limit, accounts without an
-/// affiliation cannot register. Unmeasured default: twice the largest number of occupants.
+/// Accounts without an affiliation cannot register once a room has this many more registrations than members.
+/// Unmeasured default: twice the largest number of occupants.
 const STRANGERS_MAX: usize = 10_000;
 
 /// Replaces `STRANGERS_MAX` for accounts on other servers. It is lower, because another server can invent any
@@ -35,7 +35,7 @@ const STRANGERS_MAX: usize = 10_000;
 const REMOTE_STRANGERS_MAX: usize = 2_000;
 
 impl Registration {
-    /// Whether the account has asked for messages, and knew the room's present password.
+    /// Whether the account wants messages while away, and has registered with the room's current password.
     pub(crate) fn is_subscribed(&self, settings: &RoomSettings) -> bool {
         self.wants_messages == Some(true)
             && (settings.password.is_empty() || self.password_hash == settings.password_hash())
@@ -78,7 +78,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// The nickname `reserved`, or if that is empty, the sender's current nickname in the room.
+    /// Returns `reserved`, or if that is empty, the sender's current nickname in the room.
     fn suggested_nick(&self, reserved: &str) -> Box<str> {
         let occupant = self.state.occupant_by_jid(&self.from).filter(|_| reserved.is_empty());
         occupant.map_or(reserved, |occupant| occupant.address.resource()).into()
@@ -187,7 +187,7 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Stops sending messages to an absent account whose server has refused one.
+    /// Turns off the sender's wish to get messages while away. Called when its server has refused a message.
     pub(crate) fn end_subscription(&mut self) -> Result<(), StanzaError> {
         if !self.state.home.rows.may_have(Counted::Registrations) {
             return Ok(());

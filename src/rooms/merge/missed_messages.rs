@@ -1,6 +1,6 @@
-//! Finds the messages that occupants have missed while their room existed twice: during a network split, or
-//! while its home node was frozen. A session has missed nothing if it had entered before that, and both
-//! copies still list it. One copy has then written to the original session, and the other to its adoption.
+//! Finds the messages that occupants have missed while two copies of their room were running: during a
+//! network split, or while its home node was frozen. A session that both copies have listed all along has
+//! missed nothing: one copy has written to the original session, and the other to the adopted one.
 
 use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
@@ -17,10 +17,10 @@ pub(crate) const MESSAGES_MISSED_ID: &str = "jabiru-messages-missed";
 /// Compares two copies of a room before they are merged. Returns a function that takes the merged room, and
 /// gives the stanzas for the sessions that only one copy listed.
 ///
-/// These sessions get the messages that they have missed from the other copy's history. If `catches_up` holds
-/// for a session, it gets only the messages that are not in the archive. If the history does not reach back
-/// to the split, users of other servers are told that they have left, so that their clients enter again and
-/// read the archive.
+/// These sessions get the messages that they have missed from the other copy's history. `catches_up` says
+/// whether a session gets the archived messages anyway, by catching up; it then gets only the others here. If
+/// the history does not reach back to the split, users of other servers are told that they have left, so that
+/// their clients enter again and read the archive.
 pub(crate) fn missed_messages(
     ours: &RoomState,
     theirs: &RoomState,
@@ -47,7 +47,8 @@ pub(crate) fn missed_messages(
         let later =
             later.filter(|past| has_recalled || !precedes_load(own, past)).map(|one| &one.message);
         let missed: Vec<Bytes> = later.filter(|one| !is_known(one)).cloned().collect();
-        // a history is also cut by size, in whole messages, so only one well below that limit counts as uncut
+        // the history counts as complete only below half of its size limit: trimming removes whole messages,
+        // so a trimmed history can be well below the limit too
         let is_short = other.history.len() < config.history_max
             && messages().map(Bytes::len).sum::<usize>() < config.history_bytes_max.bytes() / 2;
         let is_complete = first_known.is_some() || is_short;

@@ -2,8 +2,8 @@
 //! field by field. If only one side has changed a field, the changed value wins. If both sides have
 //! changed it, the value on the merging node wins, except that a ban always wins.
 //!
-//! A room's row is the database row that stores a persistent room. A step (`RoomStep`) is the
-//! result of one operation on a room: the changes to its state, and the stanzas to send.
+//! A room's row is the database row that stores a persistent room. A step (`RoomStep`) is the result of one
+//! operation on a room: the changes to its state, and the stanzas to send.
 //!
 //! The files of this folder have the other rules for a room that has existed twice: for its
 //! occupants, its messages and its rows, and for two rooms of one name.
@@ -61,8 +61,8 @@ pub(super) fn merge_changes(
         }
     }
     // If each side has removed some owners and none would be left, our owners stay. If one side alone has
-    // removed the last owner, the removal stands: that account has ended, and a later account of its name
-    // must not inherit the room.
+    // removed the last owner, the room gets no owner: that owner's account was deleted, and a later account
+    // of the same name must not inherit the room.
     let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
     let stays = |(account, entry): (&BareJid, &AffiliationEntry)| {
         is_owner(entry) && entries.iter().all(|(changed, _)| *changed != account)
@@ -121,15 +121,15 @@ fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSetting
 /// Combines `then` and `otherwise`. A setting or an affiliation comes from `then` if its value in `row`
 /// equals that in `base`, the state before a split. Everything else comes from `otherwise`.
 ///
-/// `row` is needed because a side that has set a field back to its value in `base` seems to have changed
-/// nothing. In `row` the latest write of each field wins, so `row` shows whether that reset came last.
+/// `row` is the stored room, in which the latest write of each field has won. A side that has changed a field
+/// and then reset it seems to have changed nothing; only `row` shows whether that reset was the latest write.
 pub(super) fn where_row_has_base(
     (row, base): (&StoredRoom, &StoredRoom),
     then: &StoredRoom,
     otherwise: &StoredRoom,
 ) -> StoredRoom {
     let mut chosen = otherwise.clone();
-    // if the room was temporary before the split, its row is newer, and its times say nothing about `base`
+    // a room that was temporary before the split had no row then, so `row` cannot show a reset to `base`
     if !base.settings.is_persistent {
         return chosen;
     }
@@ -171,9 +171,9 @@ fn choose_settings(
     )
 }
 
-/// Merges into `state` the changes that the other side of a network split has made to the room's
-/// row. `known` is the row before those changes, and `row` is the row as it is on disk now.
-/// `is_same_creation`: the row has the founder and the `Creation` of `state`.
+/// Merges into `state` the changes that the other side of a network split has made to the room's row. `known`
+/// is the row before those changes, and `row` is the row as it is on disk now. `is_same_creation` says
+/// whether `row` has the same founder and `Creation` as `state`.
 pub fn merge_row(
     state: &mut RoomState,
     known: &StoredRoom,
@@ -219,9 +219,9 @@ pub fn become_stored_room(
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Removes the occupants without an affiliation in `row`, if `row` has a password that they have not given.
-/// This applies only if `row` is another room: either it has other owners, or it replaces an open room that
-/// was created separately.
+/// Removes the occupants who have no affiliation in `row`, if `row` has a password that they have never
+/// given. Does so only if `row` belongs to another room than `state`: an owner of `state` has no affiliation
+/// in `row`, or `state` is an open room that was created separately.
 fn remove_strangers(
     state: &mut RoomState,
     row: &StoredRoom,
@@ -236,7 +236,7 @@ fn remove_strangers(
         return;
     }
     if state.exists() {
-        // marks the room as mixed, so that `readmit` also keeps out strangers that were on a silent node
+        // with this value, `readmit` also refuses such occupants when they return from a silent node
         state.home.creation = Creation::MIXED;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));
@@ -369,8 +369,8 @@ pub(super) fn update_occupant(
     step.changes.push(change);
 }
 
-/// The presence that tells the sessions `jids` that they are no longer in the room as `address`. Its status
-/// codes blame the service, so that the clients enter again.
+/// Builds the presence that tells the sessions `jids` that they are no longer in the room as `address`. Its
+/// status codes (332, 333) give a technical problem as the cause, so that the clients enter again.
 pub(crate) fn dismissal(address: &FullJid, jids: Vec<Jid>) -> RoomOutput {
     let exit = stanzas::not_in_room(address.as_jid(), &[110, 332, 333]);
     RoomOutput::Stanza(RoomRecipients::Addresses(jids), exit.write())

@@ -3,13 +3,14 @@
 //! those that were written while it was private.
 //!
 //! Namesakes with the same owners become one room. Otherwise only one room stays: a private one, or else the
-//! first. The further rows and the private messages of the other room have the same keys in the store, and
-//! are hidden by their [`Founder`].
+//! first. Both rooms have written their further rows (`rows::tables`) and private messages under the same
+//! name. These carry a [`Founder`], by which the room that stays ignores those of the other room.
 //!
-//! Two rooms of one user have the same founder, and differ in their `Creation`. A room shows the private
-//! messages of a temporary room only if it is that room or has merged with it ([`shown_tags`]). Persistent
-//! rooms are merged by their rows, which might arrive after the messages. So an open room shows private
-//! messages only if an owner has changed it from private to open ([`private_start`]).
+//! Two rooms of one user have the same founder, and differ in their `Creation`. So private messages carry a
+//! **tag** (`RoomState::message_tag`), and a room shows those of a temporary room only if it is that room or
+//! has merged with it ([`shown_tags`]). Persistent rooms are merged by their rows, which might arrive after
+//! the messages. So an open room shows private messages only if an owner has changed it from private to open
+//! ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
@@ -30,28 +31,29 @@ use crate::rows::tables::{DETAILS, Detail, TAG_PREFIX, opened_key, succession_ke
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomStep};
 
-/// The key of an empty row in [`DETAILS`] that records the founder of the room that has stored the vCard. The
-/// vCard's own row is plain XML.
+/// The key of an empty row in [`DETAILS`] whose founder says which namesake has stored the room's vCard. The
+/// vCard's own row is plain XML, without a founder.
 pub(crate) const VCARD_MARK: &str = "vcard";
 
-/// The **mark**: a bit that is set in the founder in the row of a private room. Version 0.2.0 has left the
-/// bit set in the rows of rooms that it has made open.
+/// The **mark**: a bit that a private room sets in the founder number in its row. Version 0.2.0 did not clear
+/// the bit when it made a room open.
 const PRIVATE: u32 = 1 << 31;
 
-/// The value of a persistent room in [`ROOMS`].
+/// Encodes a persistent room as its row in [`ROOMS`].
 pub(crate) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation) -> Vec<u8> {
     let is_marked = founder != Founder::ANY && room.settings.is_private();
     let marked = Founder(if is_marked { founder.0 | PRIVATE } else { founder.0 });
     creation.append_to(room.encode(), marked)
 }
 
-/// The creation in a row of [`ROOMS`]. It counts as mixed if the row is private but lacks [`PRIVATE`]: a
-/// merge might then have taken the field with the creation and the founder from an open namesake.
+/// Reads the `Creation` from a row of [`ROOMS`]. Returns `Creation::MIXED` if the room is private but its
+/// founder lacks the bit [`PRIVATE`]: a merge might then have taken both values from an open namesake.
 pub(crate) fn creation_in(row: &[u8]) -> Creation {
     if lacks_mark(row) { Creation::MIXED } else { Creation::split_off(without_field_times(row)).1 }
 }
 
-/// Whether a row of [`ROOMS`] is private without [`PRIVATE`]. A merge or version 0.2.0 can leave such a row.
+/// Whether a row of [`ROOMS`] has a private room whose founder lacks the bit [`PRIVATE`]. A merge or version
+/// 0.2.0 can leave such a row.
 pub(crate) fn lacks_mark(row: &[u8]) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked != Founder::ANY
@@ -65,8 +67,8 @@ pub fn founder_in(row: &[u8]) -> Founder {
     Founder(marked & !PRIVATE)
 }
 
-/// Whether a row of [`ROOMS`] has this founder's room as an open room, but still has the mark of a private
-/// one.
+/// Whether a row of [`ROOMS`] has an open room of this founder, with the bit [`PRIVATE`] still set. The room
+/// was then private before.
 pub(crate) fn is_opened_in(row: &[u8], founder: Founder) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked == Founder(founder.0 | PRIVATE)
@@ -81,7 +83,7 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
-/// How a persistent room reads its archive.
+/// Reads the values from a persistent room's row that decide which private messages the room shows.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -93,7 +95,7 @@ pub fn stored_reader(rows: &OwnerRows<'_>) -> Result<RoomReader, StoreError> {
     Ok(RoomReader { founder, tag: founder, is_open })
 }
 
-/// The tags of the private messages that a room shows. `None` if it shows those of all rooms of its name.
+/// Returns the tags of the private messages that a room shows, or `None` if it shows them whatever their tag.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -113,17 +115,17 @@ pub fn shown_tags(
     Ok(Some(tags))
 }
 
-/// Notes that the `former` room has become `room`, so that `room` goes on showing its private messages.
+/// Records that the `former` room has become `room`, so that `room` shows the private messages of `former`.
 pub(crate) fn follow_tag(room: &mut RoomState, former: RoomReader) {
     let tag = room.message_tag();
     if former.founder == room.founder && former.tag != tag {
-        // stores the new tag too: a copy that keeps the former creation would not show messages with that tag
+        // records the new tag too, so that a copy which keeps the former `Creation` shows the new messages
         note_tags(room, &[(former.founder.0, former.tag.0), (former.founder.0, tag.0)]);
     }
 }
 
-/// Adds `tags`, which are pairs of founder and tag, to the room's unstored tags. Skips tags of other
-/// founders, and a tag that equals the founder, which needs no row.
+/// Adds `tags`, which are pairs of founder and tag, to the tags that the room has yet to store. Skips tags of
+/// other founders, and a tag that equals the founder, which needs no row.
 pub(crate) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
     for &(founder, tag) in tags {
         let unstored = &mut room.home.unstored_tags;
@@ -161,8 +163,8 @@ pub fn private_start(
 }
 
 /// The key in [`DETAILS`] of the time at which a room's archive starts: just after the last message that was
-/// in the archive when the room was created. Those messages might belong to a namesake, so a merge can lower
-/// the time.
+/// in the archive when the room was created. The earlier messages might belong to a namesake; if the two
+/// rooms merge, the start can move back to include them.
 pub(crate) fn start_key(founder: Founder) -> String {
     format!("start {}", founder.0)
 }
@@ -215,8 +217,8 @@ pub(crate) fn may_displace(
         && private.locked_since.is_none()
 }
 
-/// Gives a running room the founder of its row. If that is a namesake's row and one of the two is
-/// private, returns the step that replaces the room: its history ends, and its occupants leave.
+/// Gives a running room the founder that is stored in its row. If the row belongs to a namesake and either
+/// room is private, returns a step that replaces the running room: it drops the history and all occupants.
 pub(crate) fn follow_founder(
     state: &mut RoomState,
     (row, founder): (&StoredRoom, Founder),
@@ -235,8 +237,8 @@ pub(crate) fn follow_founder(
         changes.push(RoomChange::Left(occupant.address.resource().into()));
     }
     changes.iter().for_each(|change| state.apply(change));
-    // The backup node keeps the history. But it keeps the former founder too, so after a takeover it would
-    // replace the room in the same way.
+    // Only this node clears the history. If the backup node takes the room over, its copy still has the
+    // former founder, so that node runs this function and clears its history too.
     state.history.clear();
     state.rebuild_indexes();
     state.fork = None;
@@ -274,7 +276,7 @@ pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
     };
     private.exists()
         && !open.stored.settings.is_persistent
-        // a locked room has only its initial settings, and no guests
+        // a locked room is not configured yet, and only its owners can enter it
         && private.locked_since.is_none()
         && has_stayed(private, true)
         && has_stayed(open, false)

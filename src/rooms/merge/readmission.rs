@@ -1,9 +1,9 @@
-//! Takes sessions back into a room that has lost them to a silent node. Their clients have never left, so
-//! they get no welcome.
+//! Takes sessions back into a room that has removed them because their node was silent. Their clients have
+//! never left, so they get none of the stanzas for entering (occupants, history, subject).
 //!
-//! A **recalled** session is one that a copy of the room knows only from the session's node, because the
-//! nodes that have the list of occupants are out of reach. The session stays recalled until this copy is
-//! merged with that list, or with the records that those nodes have made of their lost sessions.
+//! A **recalled** session is one that a copy of the room knows only because the session's node has reported
+//! it, while the nodes that have the list of occupants are out of reach. It stays recalled until this copy is
+//! merged with that list, or with the records (`LostSession`) that those nodes have made of removed sessions.
 
 use std::time::Duration;
 
@@ -31,13 +31,13 @@ impl RoomState {
         self.occupants().flat_map(|occupant| &occupant.sessions).any(OccupantSession::is_recalled)
     }
 
-    /// Whether this copy's list of occupants is reliable: the room has run, and has no recalled sessions.
+    /// Whether this copy's list of occupants is reliable: it has made a step, and has no recalled sessions.
     pub(super) fn knows_occupants(&self) -> bool {
         self.steps > 0 && !self.has_recalled()
     }
 
-    /// Makes the recalled sessions ordinary ones, with their former roles and presence. `known` returns the
-    /// former occupant of a session, and the role that it would have got by entering.
+    /// Makes the recalled sessions ordinary ones, with their former roles and presence. For a session's
+    /// address, `known` returns its former occupant, and the role that entering would have given it then.
     pub(super) fn confirm_recalled<'a>(
         &mut self,
         known: impl Fn(&Jid) -> Option<(&'a Occupant, Role)>,
@@ -65,8 +65,8 @@ impl RoomState {
         changes
     }
 
-    /// A step up to which `session` surely has the messages, if its node is found silent at `now` (in seconds
-    /// since 1970). The session might have later messages too, and recognises them by their ids.
+    /// Returns the last step whose messages `session` has certainly received, given that its node is found
+    /// silent at `now` (seconds since 1970). If the session has later ones too, it drops their repetitions.
     pub(crate) fn delivered_step(&self, session: &OccupantSession, now: u64) -> u64 {
         let since = now.saturating_sub(UNNOTICED_TIME_MAX.as_secs());
         let doubtful =
@@ -74,7 +74,7 @@ impl RoomState {
         doubtful.map(|past| past.step - 1).fold(self.steps, u64::min)
     }
 
-    /// The records of the sessions for which `is_silent` holds at `now`, before they are removed.
+    /// Returns a record for each session on a silent node (`is_silent`). Call it before they are removed.
     pub(crate) fn lost_sessions(
         &self,
         now: u64,
@@ -88,7 +88,8 @@ impl RoomState {
         sessions.filter_map(record).collect()
     }
 
-    /// The record (`awaited`) for the session `original` of `jid`, which has got no message after `step`.
+    /// Builds the record by which the session `original`, with the address `jid`, can be readmitted later.
+    /// The session has received no message after `step`.
     pub(crate) fn lost_session(
         &self,
         jid: &Jid,
@@ -111,9 +112,9 @@ impl RoomState {
         })
     }
 
-    /// The messages of the history after the step `number`, addressed to the session `jid`. With
-    /// `loaded_since` (in seconds since 1970), also the messages from that time on that were loaded from the
-    /// archive.
+    /// Returns the history's messages after the step `number`, addressed to the session `jid`. Messages that
+    /// were loaded from the archive have no step; they are included from `loaded_since` on (seconds since
+    /// 1970).
     pub(crate) fn history_after(
         &self,
         number: u64,
@@ -133,13 +134,14 @@ impl OccupantSession {
         self.entry_step == 0
     }
 
-    /// A recalled session. Its presence is not known.
+    /// Creates a recalled session, whose presence is not known.
     pub(crate) fn recalled(jid: Jid, session_ref: SessionRef) -> Self {
         Self { jid, session_ref: Some(session_ref), entry_step: 0, presence: Bytes::new() }
     }
 }
 
-/// Confirms all recalled sessions, if at least one of them has a record from a copy that knew the occupants.
+/// Makes all recalled sessions ordinary ones, if `record_of` has a record for at least one of them. A record
+/// counts only if it was made by a copy of this room in which the session was not recalled.
 pub(crate) fn confirm_lost<'a>(
     state: &mut RoomState,
     record_of: impl Fn(&Jid) -> Option<&'a LostSession>,
@@ -171,7 +173,7 @@ pub(crate) fn readmit(
     if is_namesake && (lost.was_private || state.stored.settings.is_private()) {
         return None;
     }
-    // a guest of the same owner's open namesake has never given the password
+    // a user who had entered an open namesake, even of the same owner, has never given the password
     let is_stranger = !state.home.creation.is_same_as(Creation(lost.creation))
         && !lost.was_private
         && !state.stored.affiliations.contains_key(&lost.occupant.account);
@@ -200,7 +202,7 @@ pub(crate) fn readmit(
     let own = std::slice::from_ref(&session.jid);
     let mut outputs = Vec::new();
     if session.is_recalled() {
-        // exchanges presence only with ordinary occupants: recalled clients already list each other
+        // skips other recalled occupants: recalled clients already have each other's presence
         for other in state.occupants().filter(|it| !it.sessions.iter().all(|it| it.is_recalled())) {
             outputs.extend(stanzas::presence_to(state, other, own));
             outputs.extend(stanzas::presence_to(state, &occupant, &other.jids()));

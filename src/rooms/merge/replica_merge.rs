@@ -16,17 +16,18 @@ use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// Merges copies of a room that has no row and no moved sessions.
+/// Calls `merge_replicas_by_row` for a room without a stored row, whose clients have kept their sessions.
 #[cfg(test)]
 pub(crate) fn merge_replicas(state: &mut RoomState, other: RoomState, id_bits: u64) -> RoomStep {
     let dedup_id = DedupId::from_bits(id_bits);
     merge_replicas_by_row(state, other, None, |_, _, _| false, &HashSet::new(), dedup_id)
 }
 
-/// Updates `state` for the clients that have moved to another session in `other`: records that session and
-/// its presence. Otherwise the end of the former session would remove its successor from the room. If the
-/// session has another nickname in `other`, it is removed here, and enters later with the other occupants of
-/// that side. `is_replaced` gets an address, its session in `state`, and its session in `other`.
+/// Handles the clients that `other` lists with a newer session than `state` does: copies that session and its
+/// presence into `state`. Otherwise the end of the old session would remove the client from the room. If the
+/// client has another nickname in `other`, it is removed here, and `admit_sessions` adds it again.
+///
+/// `is_replaced(address, ours, theirs)` says whether the session in `other` has replaced the one in `state`.
 fn follow_moved_sessions(
     state: &mut RoomState,
     other: &RoomState,
@@ -71,7 +72,7 @@ fn follow_moved_sessions(
     changes
 }
 
-/// Removes the sessions with these addresses, without telling the others.
+/// Removes the sessions whose addresses are in `left`, without telling the other occupants.
 fn remove_sessions(state: &mut RoomState, left: &HashSet<Jid>) -> Vec<RoomChange> {
     let mut changes = Vec::new();
     for occupant in
@@ -137,14 +138,14 @@ fn admit_sessions(
     }
 }
 
-/// The affiliation in the room's own row. Ignores further rows, which a copy from another node lacks.
+/// The occupant's affiliation in the room's own row. Ignores `MEMBERS`, which a copy from another node lacks.
 fn stored_affiliation(room: &RoomState, occupant: &Occupant) -> Option<Affiliation> {
     room.stored.affiliations.get(&occupant.account).map(|entry| entry.affiliation)
 }
 
-/// The presence that turns either side's list of occupants into that of `merged`. All occupants get it,
-/// because a client might have changed sides. `was_removed` says whether the exit of a nickname is announced
-/// already.
+/// Returns the presence stanzas that update a client's list of occupants from that of either side to that of
+/// `merged`. All occupants get them, because a client might have changed sides. `was_removed` says whether
+/// the exit of a nickname is announced already.
 fn differences(
     merged: &RoomState,
     sides: [&RoomState; 2],
@@ -187,17 +188,17 @@ fn differences(
 
 /// Merges `other`, the copy of the room from the other side of a network split, into `state`.
 ///
-/// The occupants of `other` enter the room, and all receive the presence in which the sides differ. If an
-/// occupant of `other` has a nickname that another account uses in `state`, that occupant is removed, and may
-/// enter again under another nickname.
+/// The occupants of `other` enter the room, and all occupants get the presences in which the copies differ.
+/// If an occupant of `other` has a nickname that another account uses in `state`, that occupant is removed,
+/// and may enter again under another nickname.
 ///
 /// Settings, affiliations and the subject are merged only if their values before the split are known. If they
 /// are not known, for example because each side created the room independently, `state` keeps its own values,
 /// unless that would open a private room. The histories are merged in a step of their own (`history`).
 ///
-/// `rows` are the room's row as `state` last knew it, and as it is with the changes of both sides. For
-/// `is_replaced`, see [`follow_moved_sessions`]. The sessions in `left` are no longer in the room, whatever a
-/// copy says.
+/// `rows` has two versions of the room's row: the one that `state` last knew, and the current one with the
+/// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`]. The sessions in `left` have left
+/// the room, even if a copy still lists them.
 pub(crate) fn merge_replicas_by_row(
     state: &mut RoomState,
     other: RoomState,
@@ -211,13 +212,14 @@ pub(crate) fn merge_replicas_by_row(
     let has_strangers_here = may_have_strangers(state, &other);
     let has_strangers_there = may_have_strangers(&other, state);
     let base = match (&state.fork, &other.fork) {
-        // the private room's settings and members stay, because the merged room shows its messages
+        // if one copy is private and the other is an open namesake, the private room's settings and members
+        // win, because the merged room shows the private messages
         _ if is_open_namesake(&other, state) => None,
         _ if is_open_namesake(state, &other) => Some(state.stored.clone()),
-        // a side that has changed thousands of affiliations no longer knows the common state
+        // asks both copies: after thousands of changed affiliations, a copy forgets the common state
         (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
-        // Our side has no fork. Either its node was only stalled and has not lost the others, or its room was
-        // created independently. A common owner shows that it is the same room.
+        // Our copy has not noticed a split. Either its node was only stalled and has not lost the other
+        // nodes, or its room was created independently. A common owner shows that it is the same room.
         (None, Some(_)) => other.merge_base().filter(|base| base.has_common_owner(&state.stored)),
         (_, None) => None,
     };
@@ -251,7 +253,7 @@ pub(crate) fn merge_replicas_by_row(
     if has_strangers_here {
         left.extend(turn_away_strangers((&ours, &other), &ours.stored, &mut step));
         if !ours.stored.settings.password.is_empty() {
-            // changes the creation, so that occupants lost to silent nodes count as strangers too (`readmit`)
+            // with this value, `readmit` also refuses strangers when they return from a silent node
             state.home.creation = Creation::MIXED;
         }
     }

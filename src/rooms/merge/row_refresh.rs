@@ -82,7 +82,7 @@ pub(crate) fn apply_rows(
 pub(crate) fn restore_owner(state: &mut RoomState, dedup_id: DedupId) -> Option<RoomStep> {
     let former = &state.home.rows.former_owners;
     let (latest, record) = former.iter().max_by_key(|(_, record)| record.removed_micros)?;
-    // an owner whose account has ended has no record, and its room stays without an owner
+    // if the remaining owner's account was deleted, it is not in `former`, and no owner is restored
     let (other, _) = former.iter().find(|(account, _)| *account == record.remaining)?;
     if !state.stored.settings.is_persistent || state.stored.owners().next().is_some() {
         return None;

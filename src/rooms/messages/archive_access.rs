@@ -8,11 +8,9 @@ use crate::affiliation::Role;
 use crate::handler::RoomHandler;
 
 impl RoomHandler<'_> {
-    /// Checks that the sender of a request may read the room's archive. The sender need not be an
-    /// occupant.
-    ///
-    /// Also decides whether the sender may see the real addresses of the messages' authors, or only
-    /// their nicknames. This decision is stored in `self.step.archive_access`.
+    /// Checks that the sender of a request, who need not be an occupant, may read the room's archive. Stores
+    /// in `self.step.archive_access` whether the sender sees the authors' real addresses or only their
+    /// nicknames.
     pub(crate) fn handle_archive_query(&mut self) -> Result<(), StanzaError> {
         if !matches!(self.context.archive, RoomArchiveState::On(_)) {
             return Err(StanzaCondition::ServiceUnavailable.into());

@@ -1,5 +1,6 @@
-//! Keeps a room's history in agreement with its archive: when the room is loaded from the disk,
-//! when the two sides of a network split are merged, and when the archive gains messages late.
+//! Keeps a room's history (the latest messages, which entering users get) in agreement with its archive: when
+//! the room is loaded, when the sides of a network split are merged, and when the archive gains messages
+//! late.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -30,7 +31,7 @@ use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 /// [`is_in_history`] searches only this many of the latest messages. The default history is shorter.
 const SEARCHED_MAX: usize = 64;
 
-/// The stanza id is within this many bytes of the end of a message, even if the room has the longest address.
+/// A message's stanza id is within this many bytes of its end, even with the longest possible room address.
 const TAIL_BYTES: usize = 2_560;
 
 /// The latest of `messages` that fit within the history's limits of length and size.
@@ -106,7 +107,7 @@ pub(crate) fn history_by_archive(
         let suffix = id.map(|id| id.suffix);
         let copy = merged.iter_mut().find(|(other, _)| other.map(|it| it.suffix) == suffix);
         if let Some(copy) = copy.filter(|_| is_archived(id)) {
-            // a tombstone wins over a text; if both or neither are tombstones, the archive's id wins
+            // a tombstone wins over a text; otherwise the copy with the archive's id wins
             if (is_tombstone(&past), id == copy.0) >= (is_tombstone(&copy.1), id != copy.0) {
                 *copy = (id, past);
             }
@@ -128,8 +129,8 @@ pub(crate) fn history_ids(state: &RoomState) -> Vec<DedupId> {
     state.history.iter().filter_map(|past| Some(archive_id(past, &state.jid)?.dedup_id())).collect()
 }
 
-/// Whether the history has the archived message with this id. `has_processed` alone is not enough, because it
-/// lacks the ids of messages that a load or a merge has put into the history.
+/// Whether the history has the archived message with this id. `RoomState::has_processed` does not know the
+/// messages that came into the history when the room was loaded or merged.
 pub(crate) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
     let digits = format!("{dedup_id:016x}");
     let finder = memmem::Finder::new(digits.as_bytes());
@@ -140,8 +141,8 @@ pub(crate) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
     })
 }
 
-/// Removes a message that the archive lacks from the history, and forgets its deduplication id. The backup
-/// node learns of this only with a new copy of the room.
+/// Removes a message from the history and forgets its deduplication id, because the message never reached the
+/// archive. The backup node learns of this only with a new copy of the room.
 pub(crate) fn forget_message(state: &mut RoomState, dedup_id: DedupId) {
     let room = &state.jid;
     state.history.retain(|past| archive_id(past, room).is_none_or(|id| id.dedup_id() != dedup_id));
@@ -149,8 +150,8 @@ pub(crate) fn forget_message(state: &mut RoomState, dedup_id: DedupId) {
     state.forget_step(dedup_id);
 }
 
-/// Sends the occupants a message that another copy of the room has sent. Returns `None` if this copy has
-/// already handled `dedup_id`.
+/// Sends the occupants a message that another copy of the room has sent to its own occupants. Returns `None`
+/// if this copy has already handled `dedup_id`.
 pub(crate) fn send_late(
     state: &mut RoomState,
     message: Bytes,
@@ -206,9 +207,9 @@ fn identify(message: &Bytes, room: &BareJid) -> Option<(String, bool)> {
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
-/// Advances `merged_micros` past all messages of the room and of its copy `theirs`, and to at least the
-/// cluster time `now`. Called before the room takes in lost sessions or those of `theirs`, which might lack
-/// any of these messages. The backup node learns of this only with a new copy of the room.
+/// Records the time of a merge or a readmission in `merged_micros`: the cluster time `now`, or the time of
+/// the latest message of the room or its copy `theirs`, if that is later. The returning sessions might lack
+/// any message up to that time. The backup node learns of it only with a new copy of the room.
 pub(crate) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, now: u64) {
     let latest = |copy: &RoomState| {
         let times = copy.history.iter().map(|past| micros_of(past, &copy.jid));
@@ -222,8 +223,8 @@ pub(crate) fn oldest_micros(state: &RoomState) -> Option<u64> {
     state.history.iter().find_map(|past| Some(archive_id(past, &state.jid)?.micros))
 }
 
-/// Whether `past` was sent before the room was loaded, so that only readmitted occupants
-/// (`merge::readmission`) can have missed it. Always `false` once the whole history has been read from the
+/// Whether `past` was sent before the room was loaded. Occupants have entered later, so only readmitted ones
+/// (`merge::readmission`) can have missed it. Always `false` once the whole history was read from the
 /// archive.
 pub(crate) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {
     state.home.unread_before > 0 && micros_of(past, &state.jid) < state.home.unread_before
@@ -249,7 +250,7 @@ pub(crate) fn merge_history(
         let identity = identify(&past.message, &state.jid);
         let archived = identity.as_ref().and_then(|(id, _)| id.parse::<ArchiveId>().ok());
         let is_tombstone = identity.as_ref().is_some_and(|(_, is_tombstone)| *is_tombstone);
-        // a message that both sides have archived has two ids with the same deduplication id
+        // compares deduplication ids (`suffix`): each side can give one message a different archive id
         let key = match (archived, identity) {
             (Some(id), _) => id.suffix.to_be_bytes().to_vec(),
             (None, Some((id, _))) => id.into_bytes(),
@@ -294,7 +295,7 @@ pub(crate) fn without_erased(
         Some(copy.sent_at(past.at.saturating_mul(1_000_000)))
     };
     let copies = Vec::from_iter(state.history.iter().map(describe));
-    // the tombstone of a single message stays, as in the archive
+    // if only single messages are erased, their tombstones stay, as in the archive
     let keeps_tombstones = erasures.iter().all(|one| matches!(one.scope, Scope::Message(_)));
     let is_kept = |(is_selected, copy): (bool, &Option<TextCopy>)| {
         !is_selected || keeps_tombstones && !copy.iter().any(TextCopy::has_text)
@@ -313,8 +314,8 @@ impl RoomState {
     }
 }
 
-/// Replaces the history with `messages`, and returns the changes for the backup node. No change can express
-/// an empty history, so in that case the backup node drops its old messages only with the next message.
+/// Replaces the history with `messages`, and returns the changes for the backup node. No `RoomChange` can
+/// empty a history, so if `messages` is empty, the backup node keeps its old messages until the next one.
 fn set_history(state: &mut RoomState, messages: Vec<HistoryMessage>) -> Vec<RoomChange> {
     if messages.is_empty() {
         state.clear_history();

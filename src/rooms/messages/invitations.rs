@@ -86,8 +86,8 @@ impl RoomHandler<'_> {
         let (mut invitations, mut members) = (invitations?, Vec::new());
         let mut invited = BTreeSet::new();
         invitations.retain(|invitation| invited.insert(invitation.to.clone()));
-        // a sender who must not send private messages could reach an occupant through the reason, so it is
-        // dropped
+        // drops the reason in invitations to occupants, if the sender is not allowed to send them private
+        // messages
         if self.origin != Origin::Operator && self.check_private(role).is_err() {
             for invitation in &mut invitations {
                 let account = invitation.to.bare();
@@ -177,7 +177,7 @@ impl RoomHandler<'_> {
     }
 
     /// Forwards the refusal of an invitation to the inviter. If the inviter is not in the room, the refusal
-    /// is dropped without an error, which would reveal who is in the room.
+    /// is dropped silently, because an error would reveal who is in the room.
     fn decline(&mut self, decline: &Element) -> Result<(), StanzaError> {
         let affiliation = self.state.affiliation(&self.account());
         // a user who was invited to a members-only room has become a member by that invitation
@@ -189,7 +189,7 @@ impl RoomHandler<'_> {
             Some(occupant) => occupant.role,
             None => Role::initial(affiliation, self.state.stored.settings.is_moderated),
         };
-        // the room does not remember whom it has invited, so a reason counts as a private message
+        // any user can send a refusal, invited or not, so its reason is allowed only if a private message is
         let reason = reason(decline)?.filter(|_| self.check_private(role).is_ok());
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;

@@ -94,8 +94,8 @@ impl RoomHandler<'_> {
         } else {
             self.retract_forgotten();
         }
-        // an author who is not in the room gets a copy, to learn the message's stanza id; a subscriber of
-        // this event gets the message anyway
+        // an author who is not in the room gets a copy, to learn the message's stanza id; an author who has
+        // subscribed to such messages gets it anyway
         if self.origin == Origin::User
             && self.state.occupant_by_jid(&self.from).is_none()
             && !self.state.subscriber(&self.account()).is_some_and(|one| one.nodes.has(node))
@@ -172,7 +172,7 @@ impl RoomHandler<'_> {
         };
         let sending = self.input.sending;
         let sent_micros = sending.zip(position).map(|(sent, position)| sent.id_micros(position));
-        // the time in the id can be in the future if a clock was wrong
+        // caps the time at the present: after a wrong clock, the archive id can have a future time
         let time = sent_micros.map_or(self.context.now, |micros| {
             system_time(Duration::from_micros(micros)).min(self.context.now)
         });
@@ -181,13 +181,13 @@ impl RoomHandler<'_> {
                 let micros = sent_micros.unwrap_or(position.micros);
                 Some(ArchiveId::new(micros, dedup_id).to_string())
             }
-            // a message that is not archived gets no id: clients would look for it in the archive
+            // a message that the archive skips gets no stanza id: clients would look for it in the archive
             (RoomArchiveState::On(_), None) => None,
             (RoomArchiveState::Off | RoomArchiveState::Unavailable, None) => {
                 Some(format!("{dedup_id:016x}"))
             }
         };
-        // a session recognises the repetition of a message without a stanza id by its `id`
+        // a message without a stanza id needs an `id`, by which sessions recognise it
         // (`history::repetition_id`)
         let needs_id = stanza_id.is_none() && effect != MessageEffect::None;
         let build = |state: &RoomState, id: Option<&str>| -> Result<Stanza, StanzaError> {
@@ -265,8 +265,7 @@ impl RoomHandler<'_> {
         let removed = self.state.history.len() - remaining;
         let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
-        // with the first message, the backup node drops its whole history, which might be that of a former
-        // room
+        // the first message clears the backup node's history, which might be left from a former room
         let removed = if self.state.history.is_empty() { u32::MAX } else { removed };
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }
@@ -352,9 +351,8 @@ pub(super) fn sets_subject(message: &Stanza) -> bool {
         && Description::of(message).sets_subject()
 }
 
-/// Decides whether a message is added to the room's history, sets the subject, or is only
-/// delivered. Only a message that has a subject, but neither a body nor a thread, sets the subject
-/// (§8.1).
+/// Decides whether a message is added to the room's history, sets the subject, or is only delivered. Only a
+/// message that has a subject, but neither a body nor a thread, sets the subject (§8.1).
 pub(super) fn effect_of(description: Description) -> MessageEffect {
     if description.has_body() {
         MessageEffect::History

@@ -31,7 +31,6 @@ use crate::state::step::{RoomChange, RoomOutput, RoomRecipients};
 /// The length of the stanza ids of a room without an archive.
 const UNARCHIVED_ID_DIGITS: usize = 16;
 
-/// A moderator's request to retract a message.
 struct RetractionRequest {
     /// The id that the room has assigned to the message (XEP-0359).
     id: String,
@@ -39,9 +38,8 @@ struct RetractionRequest {
 }
 
 impl RetractionRequest {
-    /// Parses the child element of an IQ. Returns `None` if it is not a request to retract a
-    /// message. Also accepts the `<apply-to/>` format of XEP-0425 before version 0.3, because some
-    /// clients support only that format.
+    /// Parses the child element of an IQ. Returns `None` if it is not a request to retract a message. Also
+    /// accepts `<apply-to/>` (XEP-0425 before version 0.3), because some clients support only that format.
     fn read(query: &impl Inspect) -> Option<Self> {
         let id = query.attribute("id")?.into_owned();
         if !query.is("apply-to", FASTENING) {
@@ -97,7 +95,7 @@ pub(super) fn check_retractions(message: &Stanza) -> Result<(), StanzaError> {
     Ok(())
 }
 
-/// The id of the message that a moderator or an author asks to retract. `None` for any other stanza.
+/// Returns the id of the message that a moderator or an author asks to retract. `None` for other stanzas.
 pub fn requested_id(stanza: &Stanza) -> Option<String> {
     if stanza.kind == Kind::Message(MessageType::Groupchat) {
         return retracted_id(stanza);
@@ -110,10 +108,9 @@ pub fn requested_id(stanza: &Stanza) -> Option<String> {
     Some(request.ok()??.id)
 }
 
-/// Builds the tombstone that replaces a retracted message, or returns `None` if `message` cannot be
-/// parsed. The tombstone keeps the stanza's attributes, such as the sender, and the elements that
-/// the room added: the occupant id, the stanza id and any `<delay/>`. The argument `retracted`
-/// takes the place of all other content.
+/// Builds the tombstone that replaces a retracted message, or returns `None` if `message` cannot be parsed.
+/// The tombstone keeps the stanza's attributes, such as the sender, and the elements that the room added: the
+/// occupant id, the stanza id and any `<delay/>`. The element `retracted` replaces all other content.
 fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Bytes> {
     let stanza = Stanza::parse_bytes(message.clone()).ok()?;
     let elements = stanza.elements().ok()?;
@@ -175,8 +172,8 @@ pub(crate) fn stanza_id_of(message: &Bytes, room: &BareJid) -> Option<String> {
     room_events::stanza_id(&children_of(message), room).map(str::to_owned)
 }
 
-/// The occupant id of the author of `message`, if `name` is the `<origin-id/>` that this author has given
-/// to it. XEP-0424 before version 0.4 names a message in that way, also in a room.
+/// Returns the occupant id of the author of `message`, if the message's `<origin-id/>` is `name`. XEP-0424
+/// before version 0.4 identifies the message to retract by that id, even in a room.
 pub(crate) fn author_of_named(message: &Bytes, name: &str) -> Option<String> {
     memchr::memmem::find(message, b"origin-id")?;
     let elements = children_of(message);
@@ -193,7 +190,6 @@ pub(crate) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
 }
 
 impl RoomHandler<'_> {
-    /// The message in the history that has the stanza id `id`.
     fn history_message(&self, id: &str) -> Option<&Bytes> {
         let mut history = self.state.history.iter().map(|past| &past.message);
         history.find(|message| has_stanza_id(message, &self.state.jid, id))
@@ -208,8 +204,7 @@ impl RoomHandler<'_> {
         let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
         // prefers the history, because a failed earlier attempt might have left a tombstone in the archive
         let message = self.history_message(&id).or(self.context.archived_message);
-        // the retraction might name the message by its `<origin-id/>`, so the stanza id is read from the
-        // message
+        // reads the stanza id from the message, because the retraction might name its `<origin-id/>`
         let id = message.and_then(|message| stanza_id_of(message, &self.state.jid)).unwrap_or(id);
         let elements = message.map(children_of).unwrap_or_default();
         let written_by = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
@@ -219,7 +214,7 @@ impl RoomHandler<'_> {
                 Ok((!is_retracted).then_some(id))
             }
             Some(_) => Err(not_the_author()),
-            // a user's retraction of an unknown message is passed on, because clients might still show it
+            // passes on a user's retraction of an unknown message: clients might still show that message
             None if self.origin == Origin::User => Ok(None),
             None if !elements.is_empty() => Err(not_the_author()),
             None => Err(StanzaError::from(StanzaCondition::ItemNotFound)
@@ -227,8 +222,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Whether `id` might belong to a message that the room has sent but keeps nowhere. Mailboxes and
-    /// sleeping sessions can still have such a message for days.
+    /// Whether `id` has the form of a stanza id of this room, and the room has no archive to look it up in.
+    /// Mailboxes and the queues of disconnected sessions can still have such a message for days.
     fn may_have_forgotten(&self, id: &str) -> bool {
         self.context.archive.is_on() != Some(true)
             && id.len() == UNARCHIVED_ID_DIGITS
@@ -275,7 +270,7 @@ impl RoomHandler<'_> {
     }
 
     /// Asks the room service to replace the archived message `id` with a tombstone. Returns `false` if the
-    /// caller must stop and wait for the second pass.
+    /// caller must stop: the stanza is then handled again after the write.
     pub(crate) fn store_tombstone(&mut self, id: &str, retracted: &Element) -> bool {
         let archived = self.context.archived_message;
         let archived = archived.and_then(|message| tombstone(message, &self.state.jid, retracted));
@@ -364,7 +359,7 @@ impl RoomHandler<'_> {
         let retract = Element::new("retract", RETRACTION)
             .attr("id", id.as_str())
             .child(moderated(MODERATION));
-        // the same for clients that know only the older format
+        // repeats the moderation in the older format, for clients that know only that format
         let moderated = moderated(OLD_MODERATION).child(Element::new("retract", OLD_RETRACTION));
         let apply_to =
             Element::new("apply-to", FASTENING).attr("id", id).child(with_reason(moderated));
@@ -388,12 +383,9 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Replaces the history message that has this id, and its corrections, with tombstones. Returns
-    /// `false` if the history has no such message.
-    ///
-    /// A [`RoomChange`] cannot replace a message in the history: it can only remove at the start and
-    /// append at the end. So this function removes all messages of the history and appends them
-    /// again, the retracted one as a tombstone.
+    /// Replaces the history message that has this id, and its corrections, with tombstones. Returns `false`
+    /// if the history has no such message. A [`RoomChange`] can only remove at the history's start and append
+    /// at its end, so this function removes all messages and appends them again.
     pub(crate) fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let history = self.state.history.iter().map(|past| &past.message);

@@ -12,7 +12,7 @@ use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomStep};
 
-/// The number of stanzas that a step sends to announce departed occupants.
+/// The maximum number of stanzas that one step sends to announce the exits of departed occupants.
 const SLICE_STANZAS: usize = STANZAS_MAX / 4;
 
 impl RoomHandler<'_> {
@@ -23,12 +23,12 @@ impl RoomHandler<'_> {
     }
 }
 
-/// How many occupants one step can announce within `SLICE_STANZAS`; at least one.
+/// How many exits one step can announce without exceeding `SLICE_STANZAS`; at least one.
 pub(crate) fn slice_count(state: &RoomState) -> usize {
     (SLICE_STANZAS / state.session_count().max(1)).max(1)
 }
 
-/// Announces some of the departed occupants, and forgets them.
+/// Announces the exits of some departed occupants, and removes these occupants from the state.
 pub(crate) fn announce_departures(state: &mut RoomState, dedup_id: DedupId) -> RoomStep {
     let departed: Vec<Occupant> = state.departed().take(slice_count(state)).cloned().collect();
     let mut step = RoomStep::new(dedup_id);

@@ -26,9 +26,8 @@ use crate::state::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients}
 /// cannot enter. The value matches the server's default limit of sessions per account.
 const SESSIONS_PER_OCCUPANT_MAX: usize = 10;
 
-/// How long a new room stays locked while its owner configures it. After that, the default
-/// configuration applies (§10.1.1). This is an unmeasured default, chosen to leave enough time to
-/// fill in the form.
+/// How long a new room stays locked while its owner configures it. After that, the default configuration
+/// applies (§10.1.1). This is an unmeasured default, chosen to leave enough time to fill in the form.
 const LOCKED_SECONDS_MAX: u64 = 300;
 
 /// Selects which of an occupant's sessions get the occupant's own presence from
@@ -40,7 +39,7 @@ pub(crate) enum SelfPresence {
     InWelcome,
     /// All of the occupant's sessions. Used when no session is entering the room.
     Separate,
-    /// All of the occupant's sessions. The presence repeats the id of the presence that it answers.
+    /// All of the occupant's sessions. The presence has the `id` of the client's presence that it answers.
     Answer,
 }
 
@@ -81,8 +80,8 @@ impl RoomHandler<'_> {
         x: Option<&Element>,
     ) -> Result<(), StanzaError> {
         for session in occupant.sessions.iter_mut().filter(|session| session.jid == self.from) {
-            // a different session under the same address has logged in anew, before the old session's exit
-            // has arrived: it must not get the broadcasts of earlier steps
+            // the client has logged in again with the same address, and enters before the room has learnt
+            // that its old session has ended. The new session must not get the broadcasts of earlier steps.
             if x.is_some() && session.session_ref != self.input.session_ref {
                 session.entry_step = self.state.steps + 1;
             }
@@ -111,8 +110,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Gives a new room its owner, the configured settings and the password in `x`, and locks it.
-    /// Returns `false` if rows have to be stored first.
+    /// Gives a new room its owner, the configured settings and the password in `x`, and locks it. Returns
+    /// `false` if the new room is not stored yet (`store_rows`).
     fn create(&mut self, owner: &BareJid, x: &Element) -> Result<bool, StanzaError> {
         let defaults = &self.context.config.defaults;
         let entry = AffiliationEntry::of(Affiliation::Owner);
@@ -338,7 +337,7 @@ impl RoomHandler<'_> {
         occupant: &Occupant,
         details: &PresenceDetails,
     ) {
-        // recipients are chosen at the end of the step, when the occupant already has the new nickname
+        // excludes the occupant by its new nickname, because recipients are chosen at the end of the step
         let nick = details.new_nick.clone();
         let except: Box<str> = nick.unwrap_or_else(|| occupant.address.resource().into());
         let with_addresses = stanzas::presence(self.state, occupant, details, (true, false));

@@ -95,8 +95,9 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
 
-    /// Removes the guest that has `nick`, if that guest has lost its connection. A guest that reloads its web
-    /// page gets a new address, so the room cannot recognise it and would refuse it its former nickname.
+    /// Removes the guest (anonymous login) that has `nick`, if that guest has lost its connection. A guest
+    /// that reloads its web page gets a new address, so the room would otherwise refuse it its former
+    /// nickname.
     pub(super) fn free_abandoned_nick(&mut self, nick: &str) {
         if self.context.is_nick_abandoned
             && let Some(guest) = self.state.rival_guest(&self.from, nick).cloned()
@@ -105,13 +106,9 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still
-    /// in the room.
-    ///
-    /// If the session is in the room, the room sends no answer. It only records where the session
-    /// is now, because the client may have resumed its stream on another node.
-    ///
-    /// If the session is not in the room, the room tells the client so.
+    /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still in the
+    /// room. If not, the room tells the client so. Otherwise the room sends no answer, and only records where
+    /// the session is now, because the client may have resumed its stream on another node.
     pub(crate) fn handle_probe(&mut self) -> Result<(), StanzaError> {
         // only a node's probe has a `session_ref`; the probes of clients and of other servers are answered
         let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
@@ -177,8 +174,8 @@ impl RoomHandler<'_> {
 }
 
 impl RoomState {
-    /// The guest that stands in the way of the session `from` taking `nick`: an occupant with a guest account
-    /// other than that of `from`, whose nickname counts as the same.
+    /// Returns the occupant that keeps the session `from` from taking `nick`, if that occupant is another
+    /// guest (anonymous login). Nicknames are compared in their folded form.
     pub(crate) fn rival_guest(&self, from: &Jid, nick: &str) -> Option<&Occupant> {
         if self.occupant_by_nick(nick).is_some_and(|it| it.account.as_str() == from.bare_str()) {
             return None;

@@ -26,7 +26,7 @@ use crate::rows::tables;
 use crate::service::MucService;
 use crate::service::admin::RoomSummary;
 
-/// Registers the actions, with the tables and the index that they read.
+/// Registers the operators' actions, the tables of rooms, and the rooms' part of an account's data download.
 pub const FEATURE: Feature = Feature {
     tables: tables::ROOM_TABLES,
     declare,

@@ -1,5 +1,5 @@
-//! Declares the actions by which operators look into a chat room and change it, and those on many
-//! rooms. `operator_actions` has the list of rooms, their creation and their end.
+//! Declares the actions by which operators inspect or change a chat room, or act on many rooms at once. The
+//! actions that list, create and close rooms are in `operator_actions`.
 
 use clap::Args;
 use futures::stream::{self, StreamExt};
@@ -44,7 +44,7 @@ const PURGE: ActionName<RoomPurge, PurgedRooms> = ActionName::new("room purge");
 /// The maximum number of concurrent requests to rooms.
 const PARALLEL_MAX: usize = 32;
 
-/// The settings as the API and the command line name them, and their fields in the form of a room.
+/// Each setting's name in the API and on the command line, with its field in a room's configuration form.
 const SETTING_FIELDS: [(&str, &str); 18] = [
     ("name", "muc#roomconfig_roomname"),
     ("description", "muc#roomconfig_roomdesc"),
@@ -66,7 +66,7 @@ const SETTING_FIELDS: [(&str, &str); 18] = [
     ("subscribe_members", SUBSCRIBE_MEMBERS),
 ];
 
-/// Declares an input that has the given fields and all settings.
+/// Declares a struct for an action's arguments, with the given fields and a field for each room setting.
 macro_rules! with_settings {
     ($(#[$about:meta])* $name:ident { $($own:tt)* }) => {
         $(#[$about])*
@@ -160,7 +160,7 @@ with_settings! {
     }
 }
 
-/// The settings that an input of [`with_settings`] has, as fields of the form.
+/// Converts the settings in `input`, a struct from [`with_settings`], to fields of the configuration form.
 pub(crate) fn form_fields(input: &impl Serialize) -> FormFields {
     let input = serde_json::to_value(input).unwrap_or_default();
     let values = SETTING_FIELDS.iter().map(|(name, field)| (field, &input[name]));
@@ -168,7 +168,7 @@ pub(crate) fn form_fields(input: &impl Serialize) -> FormFields {
     values.map(|(field, value)| ((*field).to_owned(), plain(value))).collect()
 }
 
-/// The field in the form of a room for the setting that the API calls `name`.
+/// Returns the field of a room's configuration form for the setting that the API calls `name`.
 pub fn form_field(name: &str) -> Option<&'static str> {
     SETTING_FIELDS.iter().find(|(own, _)| *own == name).map(|(_, field)| *field)
 }
@@ -263,7 +263,7 @@ impl From<RoomError> for ActionError {
     }
 }
 
-/// Checks a text that may be left out.
+/// Checks the optional text argument `name`. Returns an empty text if the argument is missing.
 pub(super) fn optional_text(name: &'static str, text: Option<String>) -> ActionResult<String> {
     let text = text.unwrap_or_default();
     if !text.is_empty() {

@@ -8,8 +8,8 @@ use jabiru_router::archive::rooms::Founder;
 pub(crate) struct Creation(pub(crate) u32);
 
 impl Creation {
-    /// Stands for no single creation. Used for a row whose fields might come from two creations, and for a
-    /// room that has taken over the password of a namesake.
+    /// A value that matches no creation, not even itself. Used for a row whose fields might come from two
+    /// creations, and for a room that has taken over the password of a namesake.
     pub(crate) const MIXED: Self = Self(u32::MAX);
 
     /// Whether both values certainly belong to the same room. Unrelated rooms can both be [`Self::MIXED`].

@@ -90,12 +90,13 @@ pub struct Occupant {
     pub role: Role,
     /// The occupant id, independent of the nickname (XEP-0421).
     pub id: Box<str>,
-    /// The occupant's sessions; empty only for one that has departed (`departures`). The session
-    /// that has most recently sent presence comes last, and other occupants see its presence.
+    /// The occupant's sessions. The session that has most recently sent presence comes last, and other
+    /// occupants see its presence. Empty only if the occupant is removed but its exit is not announced yet.
     pub sessions: Vec<OccupantSession>,
 }
 
-/// A session that the room removed when its node was lost. The client has not left (`merge::readmission`).
+/// A session that the room has removed because its node was lost, although its client has not left. The room
+/// can take it back later (`merge::readmission`).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LostSession {
     /// The occupant, with only the lost session.
@@ -182,7 +183,7 @@ impl StoredRoom {
         }
         let subject = room.find("message", CLIENT).and_then(|message| {
             let message = Stanza::parse_bytes(message.to_bytes(CLIENT)).ok()?;
-            // a real address must not be revealed to all occupants
+            // keeps the sender only if it is an address in the room: a real address must stay hidden
             let author = message.from.clone().filter(|from| from.bare() == *jid);
             let from = Some(author.unwrap_or_else(|| jid.clone().into()));
             Some(Stanza { from, to: None, ..message }.write())
@@ -226,9 +227,8 @@ impl StoredRoom {
             || is_without_owner(self) && is_without_owner(other)
     }
 
-    /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice` says
-    /// whether the owner has turned the archive on or off. It is `None` if the owner has made no
-    /// choice.
+    /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice` says whether
+    /// the owner has turned the archive on or off. It is `None` if the owner has made no choice.
     pub fn export(&self, archive_choice: Option<bool>, options: &RoomOptions) -> Element {
         let options = options.exported_fields();
         let form = configuration_form(&self.settings, u32::MAX, archive_choice, options);

@@ -13,8 +13,8 @@ use unicode_normalization::char::is_combining_mark;
 /// the full names that gateways use.
 const NICK_CHARS_MAX: usize = 128;
 
-/// A nickname without what readers overlook: letter case, invisible characters, and spaces at its
-/// ends or after another space.
+/// A nickname in the form for comparisons: without differences of letter case, invisible characters, and
+/// leading, trailing or repeated spaces.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FoldedNick(String);
 
@@ -40,7 +40,7 @@ impl FoldedNick {
         if prep::chosen_resource(nick).is_err() {
             return Err(malformed("this nickname has characters that a nickname must not have"));
         }
-        // a combining mark alone is drawn onto whatever stands before the nickname
+        // refuses a nickname of only combining marks, which would be drawn onto the text before the nickname
         let without_marks: String = nick.chars().filter(|c| !is_combining_mark(*c)).collect();
         match Self::of(&without_marks).0.is_empty() {
             true => Err(malformed("a nickname needs a visible character")),

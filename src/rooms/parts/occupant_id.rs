@@ -1,9 +1,9 @@
 //! Occupant ids (XEP-0421), which reveal nothing about their accounts.
 //!
-//! The id of an address is 128 bits of a keyed hash of the room and the address. For an account with a nonce,
-//! the second half also depends on the nonce, and the first half is masked with a hash of the second. So a
-//! new account under an old name gets an unrelated id. The server can still remove the mask, and check to
-//! which name an id belongs without reading any account.
+//! An id is 128 bits of a keyed hash of the room and the account's address. Newer accounts have a random
+//! nonce, so that a new account under an old name gets an unrelated id: the id's second half then also
+//! depends on the nonce, and its first half is masked with a hash of the second. The server can still remove
+//! the mask, and check to which name an id belongs without reading any account.
 
 use jabiru_accounts::accounts::AccountNonce;
 use jabiru_accounts::cluster_secret::ClusterSecret;
@@ -34,7 +34,6 @@ fn mask(secret: &[u8], second_half: u64) -> u64 {
     first_bits(&HashFunction::Sha256.hmac(secret, &second_half.to_be_bytes()))
 }
 
-/// Computes an account's occupant id for a room.
 pub(crate) fn occupant_id(
     secret: &[u8],
     room: &BareJid,
@@ -63,8 +62,8 @@ pub(crate) fn message_tag(secret: &[u8], to: &Jid, account: &BareJid, message: &
     DedupId::from_bits(first_bits(&HashFunction::Sha256.hmac(secret, &named)))
 }
 
-/// The two candidates for the `name_tag` of an occupant id's account: the id's first half, which is the tag
-/// of an account without a nonce, and that half unmasked, for an account with a nonce.
+/// Returns the two values that the `name_tag` in an occupant id can have: the id's first half as it is, if
+/// the account has no nonce, and that half unmasked, if it has one.
 pub(crate) fn name_tags_in(secret: &[u8], id: &str) -> Option<[u64; 2]> {
     let (first, second) = id.split_at_checked(16)?;
     let first = u64::from_str_radix(first, 16).ok()?;

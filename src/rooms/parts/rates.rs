@@ -35,7 +35,7 @@ pub(crate) enum Traffic {
 /// The counters of one account. All are times, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct AccountRates {
-    /// For each kind of [`Traffic`], when the account has its whole allowance again.
+    /// For each kind of [`Traffic`], the time at which the account can send a full burst again.
     rested_at: [u64; 4],
     /// When the account's last text was accepted in slow mode, and when its pause ends.
     pause: (u64, u64),
@@ -88,7 +88,7 @@ impl Rates {
         is_over
     }
 
-    /// Encodes the counters of the account that has been counted since the last call. Empty if there is none.
+    /// Encodes the counters that have changed since the last call: those of one account, or none.
     pub(crate) fn take_uncopied(&mut self) -> Vec<u8> {
         let account = self.uncopied.take();
         self.encode_some(account.and_then(|account| self.accounts.get_key_value(&account)))

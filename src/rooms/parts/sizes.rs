@@ -70,8 +70,7 @@ pub(crate) fn row_bytes(room: &StoredRoom) -> usize {
 }
 
 /// Returns the accounts whose affiliations must be removed to keep the stored room within
-/// [`MERGED_ROW_BYTES_MAX`]. A room can grow too large when its copies are merged after a network
-/// split.
+/// [`MERGED_ROW_BYTES_MAX`]. A room can grow too large when its copies are merged after a network split.
 ///
 /// Members are removed first, then outcasts, then admins, and owners last. Bans therefore never
 /// displace owners and admins, however many were added during the split.
@@ -101,8 +100,7 @@ pub(crate) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
 }
 
 impl StoredRoom {
-    /// Removes affiliations until the stored room is within its size limit. Members are the first
-    /// to lose their entries, then outcasts, admins and owners.
+    /// Removes the affiliations that `excess_affiliations` selects, so that the room fits into its row.
     #[must_use]
     pub fn without_excess_affiliations(mut self) -> Self {
         for account in excess_affiliations(&self) {

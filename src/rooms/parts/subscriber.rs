@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::parts::nickname::FoldedNick;
 
-/// The reason that marks a membership which exists only so that the account can subscribe to a members-only
+/// The `reason` of an affiliation that was granted only so that the account can subscribe to a members-only
 /// room. Such a membership ends with the subscription. Stored rows contain this text.
 pub const MEMBERSHIP_REASON: &str = "for the subscription";
 
@@ -52,7 +52,7 @@ impl EventNode {
         }
     }
 
-    /// The name of the node in stanzas.
+    /// The URI that names this kind of events in the `node` attribute of stanzas.
     pub fn uri(self) -> String {
         [NODE_PREFIX, self.word()].concat()
     }

@@ -72,8 +72,8 @@ pub(crate) async fn create(
     Ok(())
 }
 
-/// Refuses to create a room if one of the `accounts` to subscribe blocks one of the `owners`. That owner
-/// would not be able to add the account either.
+/// Refuses to create a room if one of the `accounts` to subscribe has blocked one of the `owners`. That owner
+/// could not add the account to an existing room either.
 ///
 /// # Errors
 /// [`ActionError::Refused`] with the account, or an error of the store.

@@ -90,7 +90,7 @@ pub enum RoomRequest {
     Occupants,
     /// Close the room, unless it has been used recently.
     CloseIfUnused {
-        /// A room that has been used since this time stays. In seconds since 1970.
+        /// The room stays open if it has been used since this time, in seconds since 1970.
         since: u64,
         /// Only say whether it would be closed.
         is_dry: bool,
@@ -124,7 +124,7 @@ pub enum RoomRequest {
         /// The maximum length of the page.
         limit: usize,
     },
-    /// Create a group, or finish the group that a failed request has left.
+    /// Create a group, or complete a group that a failed request has only partly created.
     CreateGroup(NewGroup),
     /// Carry out a request of a caller who administers only some domains.
     Limited {
@@ -401,7 +401,7 @@ async fn send_limited(
     let (cluster, room) = (&modules.cluster, request.0.as_str());
     let answer = match cluster.call_home_once(ROOM_REQUEST, room, &request).await {
         Err(CallError::Lost) => match cluster.call_home(ROOM_REQUEST, room, &request).await {
-            // assumes that the first attempt has removed the occupant before its node was lost
+            // the occupant to remove is gone: assumes that the unanswered first attempt has removed it
             Ok(Err(RoomError::NoOccupant)) => Ok(Ok(RoomAnswer::Done)),
             answer => answer,
         },

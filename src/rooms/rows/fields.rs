@@ -18,8 +18,8 @@ use crate::parts::closed_room::{ClosedRoom, persistent_room};
 use crate::rows::restored_affiliations::AFFILIATIONS;
 use crate::settings::RoomSettings;
 
-/// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the times of their
-/// fields.
+/// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the time of each field's
+/// change.
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .with_need(Need::Optional)
     .merged_by_fields(split, join)
@@ -28,8 +28,8 @@ pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .with_account_entries(AFFILIATIONS)
     .indexed(terms);
 
-/// The index terms of a row. A room is labelled with each address that has an affiliation other than a ban,
-/// and with [`public_label`] if it is public. The record of a closed room is indexed by its expiry time.
+/// Returns the terms under which the store's index finds a room's row: each address with an affiliation other
+/// than a ban, and [`public_label`] if the room is public. A closed room is indexed by expiry time.
 fn terms(row: &IndexedRow<'_>) -> IndexTerms {
     let Some(room) = persistent_room(row.value) else {
         return IndexTerms::time(Some(ClosedRoom::expiry_millis(row.value)));
@@ -45,12 +45,12 @@ fn terms(row: &IndexedRow<'_>) -> IndexTerms {
     terms
 }
 
-/// The label of the public rooms of a domain. Its space keeps it distinct from any bare address.
+/// The index label of a domain's public rooms. It contains a space, so it cannot equal a bare address.
 pub(crate) fn public_label(domain: &str) -> String {
     format!("public {domain}")
 }
 
-/// What the view `rooms` of a database shows.
+/// Returns the details of a room that the database view `rooms` shows.
 fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
     let settings = persistent_room(stored)?.settings;
     Some(serde_json::json!({
@@ -71,9 +71,8 @@ const UNKNOWN_FIELDS: &[u8] = b"more";
 /// name has this length.
 const AFFILIATION_FIELD_BYTES: usize = 6;
 
-/// An account and its `AffiliationEntry`, borrowed from a row. Each write splits and joins the row
-/// several times, and a room can have thousands of affiliations. So their bytes are copied as they
-/// are, without building addresses.
+/// An account and its `AffiliationEntry`, borrowed from a row. The addresses are not parsed, because each
+/// write splits and joins the row several times, and a room can have thousands of affiliations.
 type RawEntry<'a> = (&'a str, Affiliation, &'a str, &'a str);
 
 /// Invokes the macro `$what` with a list that pairs each field of [`RoomSettings`] with the name
@@ -194,9 +193,9 @@ fn owners(parts: &FieldValues) -> Vec<u8> {
     owners.flat_map(|(account, ..)| account.bytes().chain([0])).collect()
 }
 
-/// Whether the `earlier` value of a field wins, if both sides of a split have created the room. An earlier
-/// affiliation wins only if it is a ban. For the settings that open the room up (public, whois, invitations,
-/// subject), the earlier value wins if it is off. For other fields, it wins if the later value is unset.
+/// Whether the `earlier` value of a field wins over the `later` one, if both sides of a split have created
+/// the room. An affiliation wins only if it is a ban. A setting that opens the room up (public, whois,
+/// invitations, subject) wins if it is off. Any other earlier value wins if the later one is unset.
 fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
     // `false`, 0, an empty text, and `AddressViewers::Moderators`
     const UNSET: &[u8] = &[0];

@@ -27,7 +27,7 @@ use crate::settings::options::{OPTION_FIELDS, RoomOptions};
 pub struct RowAccess<'a> {
     /// The room's rows; `None` if the room is handled without a store.
     pub rows: Option<&'a OwnerRows<'a>>,
-    /// Whether this is the second pass.
+    /// Whether the stanza's changes are stored already, so that this is the second pass.
     pub is_stored: bool,
 }
 
@@ -96,8 +96,8 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Runs `set`, and writes the rows that it sets even if their values stay the same, provided that
-    /// `must_restate` holds. Use it for rows that a request explicitly names, so that the request overrides
+    /// Calls the closure `set`. If `must_restate` holds, the rows that it sets are written even if their
+    /// values stay the same. Use this for rows that a request explicitly names, so that the request overrides
     /// an earlier change on the other side of a split.
     pub(crate) fn stating<T>(&mut self, set: impl FnOnce(&mut Self) -> T) -> T {
         self.restates = self.access.must_restate();
@@ -240,7 +240,7 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// By how much the changes raise the number of rows of a kind.
+    /// Returns how many rows of this kind the changes add, minus those that they remove.
     pub(crate) fn growth(&self, counted: Counted) -> i64 {
         self.growth.get(&counted).copied().unwrap_or(0)
     }

@@ -59,17 +59,17 @@ pub(crate) struct HomeState {
     pub(crate) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(crate) use_recorded_at: u64,
-    /// The earliest archive position for the next message, in microseconds since 1970. An account might have
-    /// joined as late as this time, and must find new messages after its joining.
+    /// The earliest archive position for the next message, in microseconds since 1970. A new member or
+    /// subscriber gets only the messages after the time of its row, so new messages must come later.
     pub(crate) position_micros_min: u64,
     /// Whether a change is waiting for the store. Other stanzas can overtake it meanwhile
     /// (`service::passing`).
     pub(crate) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.
     pub(crate) creator: Option<BareJid>,
-    /// When the room was loaded from disk, in microseconds since 1970: its occupants have entered after all
-    /// earlier messages. Reset to 0 once the whole history has been read from the archive. Other nodes get
-    /// this field with the state.
+    /// When the room was loaded from disk, in microseconds since 1970. Its occupants have entered later, so
+    /// they have not missed earlier messages. Reset to 0 once the whole history has been read from the
+    /// archive. Other nodes get this field with the state.
     pub(crate) unread_before: u64,
     /// When the room last merged with a copy or took lost sessions back, in microseconds since 1970. Other
     /// nodes get this field with the state.
@@ -135,7 +135,7 @@ impl RowCache {
         self.details.get(counted.key()).and_then(|Detail(number)| number.parse().ok()).unwrap_or(0)
     }
 
-    /// If this room has replaced an ended room of the same name, the time of its creation (`succession_key`).
+    /// Returns the time of this room's creation, if it has replaced an ended room of the same name.
     pub(crate) fn succession_micros(&self) -> Option<u64> {
         self.details.get(&succession_key(self.founder))?.0.parse().ok()
     }
@@ -144,7 +144,7 @@ impl RowCache {
         self.may_have(Counted::Members) || self.may_have(Counted::Wearers)
     }
 
-    /// Reads the rows of an account into the cache, unless they are there. The account is then **learnt**.
+    /// Reads an account's membership and hats into the cache, if necessary. The account is then **learnt**.
     pub(crate) fn learn(
         &mut self,
         access: RowAccess<'_>,

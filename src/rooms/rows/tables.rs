@@ -1,7 +1,7 @@
 //! The tables of rooms besides [`ROOMS`](crate::rows::fields::ROOMS).
 //!
-//! A room without a row in [`DETAILS`] has no rows in the other tables of `ROOM_TABLES` either, except in
-//! [`OWN_ROWS`].
+//! A room without a row in [`DETAILS`] has no rows of members, registrations, subscribers, nicknames, hats or
+//! former owners either.
 
 use bytes::Bytes;
 use jabiru_router::archive::rooms::Founder;
@@ -34,11 +34,12 @@ pub const SUBSCRIBERS: OwnerTable<BareJid, Granted<Subscriber>> =
         .with_need(Need::Optional)
         .granting(key_names_account);
 
-/// The holders of the nicknames in [`MEMBERS`] and [`REGISTRATIONS`], by hash. An entry might be outdated.
+/// The holders of the nicknames in [`MEMBERS`] and [`REGISTRATIONS`], by the nickname's hash. An entry might
+/// be outdated.
 pub const NICKS: OwnerTable<[u8], NickHolder> =
     OwnerTable::of_names(152, "nicknames in rooms").with_need(Need::Optional);
 
-/// The options of a room, and the numbers of its rows ([`Counted`]), by name.
+/// The options of a room, and the counts of its rows in other tables ([`Counted`]), by name.
 pub const DETAILS: OwnerTable<str, Granted<Detail>> = OwnerTable::of_names(153, "details of rooms");
 
 /// The hats of a room (XEP-0317), by URI.
@@ -63,7 +64,7 @@ pub const OWN_ROWS: OwnerTable<[u8], OwnRow> = OwnerTable::of_names(178, "own ro
     .with_backup(BackupPolicy::Excluded)
     .indexed(own_row_terms);
 
-/// The label of all rows in [`OWN_ROWS`]. Its space keeps it distinct from any bare address.
+/// The index label of all rows in [`OWN_ROWS`]. It contains a space, so it cannot equal a bare address.
 pub(crate) const ALL_NOTES: &str = "all notes";
 
 fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
@@ -75,8 +76,8 @@ fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
     OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
 
-/// Used only by nodes of 0.3.0 and older: the hash of a room's row when their background job last entered the
-/// room's affiliations in `ACCOUNT_ROOMS`. This version only removes such rows.
+/// The hash of a room's row at the time when a background job last copied the room's affiliations to
+/// `ACCOUNT_ROOMS`. Only versions up to 0.3.0 have that job; this version only removes these rows.
 pub const INDEXED: OwnerTable<(), u64> =
     OwnerTable::of_accounts(82, "indexed rooms").with_backup(BackupPolicy::Excluded);
 
@@ -215,7 +216,7 @@ pub struct FormerOwner {
     pub remaining: BareJid,
 }
 
-/// The key of a row in the store, and its value. `None` for a row that was removed.
+/// The copy of a row in `OWN_ROWS`: its key in the store, and its value. `None` if the row was removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnRow(pub Option<(Vec<u8>, Bytes)>);
 

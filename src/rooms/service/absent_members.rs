@@ -1,9 +1,9 @@
-//! Tells absent members of a room's messages. A device of this server is woken by a push notification and
-//! then reads the room's archive. An account on another server gets the message at its bare address, if it
-//! has asked for that.
+//! Tells the members who are not in a room of its new messages. A device of this server is woken by a push
+//! notification and then reads the room's archive. An account on another server gets the message at its bare
+//! address, if it has asked for that.
 //!
-//! The room only counts a message. A task then makes a **pass** over the room's members, and sends
-//! each node a list of its accounts. Messages that arrive meanwhile share the next pass.
+//! Handling a message only records it. A task then makes a **pass** over the room's members, and sends each
+//! node a list of the accounts whose home node it is. Messages that arrive meanwhile share the next pass.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -55,22 +55,22 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The number of passes that a node makes at a time. Further ones wait.
 const PASSES_MAX: usize = 128;
 
-/// The number of members for which a pass sends one request to each node.
+/// A pass handles members in batches of this size. For each batch, it sends one request to each home node.
 const REQUEST_MEMBERS_MAX: usize = 10_000;
 
 /// The maximum number of authors that are remembered until the next pass. Further authors are woken even for
 /// their own messages.
 const AUTHORS_MAX: usize = 1_000;
 
-/// A pass has the last message of at most this many authors, as texts for notifications. If a member blocks
+/// A pass keeps the last message of at most this many authors, as texts for notifications. If a member blocks
 /// all of these authors, its devices are woken without a text.
 const LATEST_MAX: usize = 8;
 
-/// The maximum number of accounts on other servers that get a room's messages. A room can have as many
-/// occupants.
+/// The maximum number of absent accounts on other servers that get a room's messages. It equals the largest
+/// number of occupants.
 const FORWARDED_TO_MAX: usize = 5_000;
 
-/// The number of accounts that a task handles before it lets others run.
+/// The number of accounts that a task handles before it yields to other tasks.
 const SLICE: usize = 128;
 
 /// Accounts that may have missed messages of a room. Part of the protocol between nodes.
@@ -132,7 +132,7 @@ pub(super) struct Wakes {
     pub(super) service: ServiceRef,
     rooms: Mutex<HashMap<BareJid, WakingRoom>>,
     passes: Semaphore,
-    /// The members of the cluster before each of its recent losses (`inherited_wakes`).
+    /// For each recent loss of a node, its time and the cluster's nodes before the loss (`inherited_wakes`).
     pub(super) recent_losses: Mutex<Vec<(Instant, Arc<ClusterMembers>)>>,
 }
 
@@ -151,8 +151,7 @@ impl Wakes {
         self.rooms.lock().values().filter(|room| room.said.count > 0 || room.is_in_pass).count()
     }
 
-    /// Calls `update` with the room's texts for other servers. Returns `None` if the room has no task for
-    /// passes.
+    /// Calls `update` with the room's texts for other servers. Returns `None` if no task makes passes for it.
     pub(super) fn with_texts<T>(
         &self,
         room: &BareJid,
@@ -161,7 +160,7 @@ impl Wakes {
         self.rooms.lock().get_mut(room).map(|room| update(&mut room.texts))
     }
 
-    /// Drops the erased texts of a room. A device is woken all the same, without a text.
+    /// Drops the erased texts that wait for a room's next pass. Devices are still woken, but without a text.
     pub(super) fn erase(&self, room: &BareJid, erasures: &ErasureSet) {
         if let Some(WakingRoom { said, texts, .. }) = self.rooms.lock().get_mut(room) {
             texts.erase(erasures);
@@ -203,7 +202,7 @@ impl Said {
             self.latest.truncate(LATEST_MAX - 1);
             self.latest.insert(0, message.clone());
         } else if self.latest.len() < 2 {
-            // a key exchange wakes no device, so it must not displace a text
+            // a key exchange wakes no device, so it goes to the end of the list, and displaces no text
             self.latest.push(message.clone());
         }
         if self.by_author.len() < AUTHORS_MAX || self.by_author.contains_key(&author) {
@@ -377,7 +376,7 @@ impl Wakes {
         Ok(readers)
     }
 
-    /// Sends each account to its home node, which knows when the account's devices were last online.
+    /// Asks each member's home node to wake its devices. That node knows when the devices were last online.
     async fn wake_at_home_nodes(
         &self,
         room: &BareJid,
@@ -440,7 +439,7 @@ impl Wakes {
             let of_others = latest.iter().filter(|one| one.author.as_ref() != Some(account));
             let allowed = Vec::from_iter(of_others.clone().filter(may_wake));
             let is_any_withheld = allowed.len() < of_others.count();
-            // if the account blocks an author, the exact count is unknown: counts one per allowed author
+            // if the account blocks an author, the count of the others' messages is unknown: assumes one each
             let messages = if is_any_withheld { allowed.len().max(1) } else { *messages as usize };
             let may_have_more = !is_any_withheld || latest.len() >= LATEST_MAX;
             let fallback = || Some(&unknown).filter(|it| may_have_more && may_wake(it));
@@ -466,7 +465,8 @@ impl Wakes {
         if texts.is_empty() || readers.is_empty() {
             return;
         }
-        // waits for pending steps, because a step notes its newcomers only when its effect is released
+        // waits for pending steps, because they add their newly admitted accounts to `newcomers` only when
+        // their effects are released
         self.wait_for_effects(room).await;
         let Some(newcomers) = self.with_texts(room, |texts| texts.newcomers()) else {
             return;

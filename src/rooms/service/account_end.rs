@@ -1,6 +1,6 @@
-//! Removes the affiliations, registrations, subscriptions and hats of an account that has ended, in all rooms, and
-//! tells their occupants. Bans stay. A room may lose its last owner this way: it then has none
-//! until an operator names one.
+//! When an account is removed, removes its affiliations, registrations, subscriptions and hats in all rooms,
+//! and tells their occupants. Bans stay. A room can lose its last owner this way: it then has none until an
+//! operator names one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ use crate::state::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
 const OWNERS_PER_PAGE: usize = 200;
 
 impl AccountEndListener for MucService {
-    /// Finds the persistent rooms, loaded or not.
+    /// Finds the persistent rooms that have data of the ended accounts, whether the rooms are loaded or not.
     fn begin(
         self: Arc<Self>,
         modules: Arc<Modules>,
@@ -75,7 +75,7 @@ impl AccountEndListener for MucService {
                 .extend(holders.into_iter().filter(|holder| !self.modules.serves(holder.domain())));
             let change = |room| Arc::clone(&self).end_affiliations(room, Arc::clone(&ended));
             change_holders(&router, rooms, change).await?;
-            // comes last, because a room that the changes above leave empty adds a record (`awaited`)
+            // cleans the records in `awaited` last: a room that the changes above leave empty adds one
             self.separations.end_recorded_accounts(&ended).map_err(ChangeError::from)
         })
     }
@@ -121,7 +121,7 @@ impl MucService {
             if !accounts.is_empty() {
                 return Some(remove_affiliations(state, &accounts));
             }
-            // an earlier attempt has changed the room, but could not write its row
+            // writes the row if an earlier attempt has changed the room in memory, but could not store it
             outdated_row.filter(|_| state.stored.settings.is_persistent).map(|row| RoomStep {
                 row_action: RoomRowAction::Write,
                 row_before: Some(row),
@@ -189,8 +189,8 @@ impl MucService {
         for account in &accounts {
             let mut result = set(account, Affiliation::None).await;
             if let Err(RoomError::Conflict(_)) = result {
-                // Operators cannot remove the last owner. The room's own address takes that place,
-                // because no client can have it.
+                // The account is the last owner, which operators cannot remove. So the room's own address,
+                // which no client can have, is made an owner first.
                 result = set(room, Affiliation::Owner).await;
                 result = result.and(set(account, Affiliation::None).await);
             }

@@ -79,9 +79,8 @@ pub(super) struct RoomPageRequest {
     limit: usize,
 }
 
-/// A page of rooms from a single source: a node's memory, or the disk.
-///
-/// The second element is the address of the first room that did not fit, or `None` if all fit.
+/// A page of rooms from a single source: a node's memory, or the disk. The second element is the address of
+/// the first room that did not fit, or `None` if all fit.
 type RoomPagePart = (Vec<RoomSummary>, Option<String>);
 
 impl MucService {

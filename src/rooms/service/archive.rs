@@ -49,14 +49,12 @@ pub(super) const WAITING_MAX: usize = 1_000;
 /// page may have about 256 KiB.
 pub(super) const READING_MAX: usize = 32;
 
-/// The longest time that a room waits for the writes of its archive to catch up.
-///
-/// If writes take longer, the room continues, and refuses the messages that its backup node could not
-/// keep.
+/// The longest time that a room waits for the writes of its archive to catch up. After that, the room
+/// continues, but refuses new messages while its backup node has no space for more unstored ones.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often a room with unstored messages renews its copy at the backup node. That node replays only steps
-/// up to a certain age, and two intervals plus [`DISK_TIME_MAX`] must stay below that age.
+/// How often a room with unstored messages sends its backup node a new copy. After a takeover, that node
+/// replays only steps up to a certain age, and two intervals plus [`DISK_TIME_MAX`] must stay below that age.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a retraction or the creation of a room waits for the archive before it gets an error.
@@ -70,8 +68,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 /// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
 const UNSTORED_STEPS_MAX: u64 = 448;
 
-/// The limit on the total size of the steps whose messages are not on disk. With one more step, they still
-/// fit into the 4 MiB of a snapshot.
+/// The limit on the total size of the steps whose messages are not on disk. A snapshot of the room for its
+/// backup node has at most 4 MiB, and must have space for these steps and one more.
 const UNSTORED_BYTES_MAX: usize = 2 << 20;
 
 /// How many of a room's latest messages a retraction searches: for corrections of the retracted message, and
@@ -85,7 +83,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 struct UnstoredMessage {
     step: u64,
     step_bytes: usize,
-    /// Closes when the archive is done with the message.
+    /// Closes when the archive has finished its attempt to store the message.
     done: oneshot::Receiver<()>,
 }
 
@@ -125,8 +123,8 @@ impl UnstoredMessages {
 }
 
 impl MucService {
-    /// The step for a message that the room has passed on before. Returns `None` if the room has to handle
-    /// the message: it is new, or its first copy was lost with a node before it was archived.
+    /// Returns the step for a message that the room has already sent once. Returns `None` if the room has to
+    /// handle the message: it is new, or its first copy was lost with a node before it was archived.
     pub(super) async fn step_for_repetition(
         &self,
         name: &BareJid,
@@ -160,7 +158,7 @@ impl MucService {
         if is_to_occupants(&input.stanza)
             && let (Some(from), Some(to)) = (&input.stanza.from, &input.stanza.to)
             && let Some(named) = NamedMessage::of(&input.stanza)
-            // keeps the original id if the room knows it: a former home node of 0.3.0 has derived no other
+            // keeps the id if the room knows it: a former home node of version 0.3.0 has used it unchanged
             && self.read_room(name, |state| state.has_processed(input.dedup_id)) != Some(true)
         {
             let secret = self.occupant_id_key();
@@ -168,9 +166,9 @@ impl MucService {
         }
     }
 
-    /// Passes a stanza to the room's handler, and returns the resulting state changes and the
-    /// stanzas to send. A message that will be archived is assigned its position in the room's
-    /// archive. `is_stored`: the rows that an earlier pass has asked for are stored.
+    /// Passes a stanza to the room's handler, and returns the resulting state changes and the stanzas to
+    /// send. A message that will be archived is assigned its position in the room's archive. `is_stored` is
+    /// true in the second pass, when the stanza's changes are stored (`rows::row_access`).
     pub(super) async fn compute_room_step(
         &self,
         name: &BareJid,
@@ -220,9 +218,9 @@ impl MucService {
         })
     }
 
-    /// Gives all further messages archive positions after the rows written so far, even if a message was sent
-    /// earlier. This is needed because a new member or subscriber gets the messages from the time of its row
-    /// on.
+    /// Makes the room archive all further messages at positions after the present time, even if they were
+    /// sent earlier. A new member or subscriber gets only messages after the time of its row, and would miss
+    /// them.
     pub(super) fn place_messages_after_rows(&self, name: &BareJid) {
         let micros = (self.modules.durable.cluster_time_millis() + 1) * 1_000;
         self.update_room(name, |state| state.home.position_micros_min = micros);
@@ -322,10 +320,9 @@ impl MucService {
         self.read_room(name, may) == Some(true)
     }
 
-    /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls this
-    /// placeholder a tombstone: it is the message without its content. The corrections of the message are
-    /// replaced too. They are replaced first, because a repeated request skips a message that is already
-    /// retracted.
+    /// Replaces the retracted message `id` in the room's archive with a tombstone (XEP-0425): the message
+    /// without its content. The corrections of the message are replaced too. They are replaced first, because
+    /// a repeated request skips a message that is already retracted.
     pub(super) async fn store_tombstone(
         &self,
         name: &BareJid,
@@ -354,10 +351,10 @@ impl MucService {
         name: &BareJid,
         clearing: Clearing,
     ) -> Result<Option<u64>, ChangeError> {
-        // the time in the room's queue counts, so that the waits of queued requests do not add up
+        // the time limit starts at the request's arrival, so the waits of queued requests do not add up
         let begun = request_start();
         loop {
-            // stops if other nodes have created the room during a standstill: the new room's messages stay
+            // stops if other nodes have created the room during a standstill, to keep its new messages
             let work = self.router.archive().clear_room(name, clearing);
             let work = self.modules.durable.unless_overtaken(ROOMS.schema(), name.as_str(), work);
             let error = match Box::pin(work).await? {
@@ -389,8 +386,8 @@ impl MucService {
     /// Notes that the message of the room's latest step is not stored yet. Usually returns `None`.
     ///
     /// If the step has no message and the disks hang, returns a channel that closes when `effect` is
-    /// delivered. The room must wait for that channel, because unfinished steps would displace the unstored
-    /// messages at the backup node.
+    /// delivered. The room must wait for that channel: the backup node keeps only a limited number of
+    /// unfinished steps, and further ones would displace those with unstored messages.
     pub(super) fn track_step(
         &self,
         name: &BareJid,
@@ -455,7 +452,7 @@ impl MucService {
         }
     }
 
-    /// Keeps the backup node ready to archive the messages that wait for slow disks, until none is left.
+    /// Renews the room's copy at the backup node while messages wait for slow disks (see `RENEWAL_INTERVAL`).
     async fn watch_unstored(self: Arc<Self>, name: BareJid) -> Option<()> {
         loop {
             let steps = self.read_room(&name, |state| state.steps)?;

@@ -22,7 +22,7 @@ pub struct Bookmark {
 }
 
 impl Bookmark {
-    /// Reads the bookmark that a loaded account has for `room`.
+    /// Reads the bookmark that an account has for `room`. The account's rows must be loaded.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -2,7 +2,7 @@
 //! that name has left.
 //!
 //! While nodes are absent, they might run a namesake (`namesakes`). A room then deletes only its own data,
-//! and hides the rest from itself. The rest is deleted when all nodes have met and no node has the room.
+//! and ignores the rest under its name. The rest is deleted when all nodes are back and none has the room.
 //!
 //! During a standstill of this node, other nodes might create the room. So after a standstill, this node asks
 //! them again before it deletes anything.
@@ -33,11 +33,12 @@ use crate::service::own_rows::{UNFINISHED, deletion_note, note_key, note_of};
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 use crate::state::RoomState;
 
-/// Number of rows that are deleted with the request that ends a room. A removal was measured at up to
-/// 50 µs of CPU, so they take a quarter of a request's budget.
+/// The number of rows that the request which ends a room deletes itself; later jobs delete the rest. A
+/// removal was measured at up to 50 µs of CPU, so this takes a quarter of a request's limit of 100 ms.
 const FIRST_ROWS_MAX: usize = 500;
 
-/// The founders and the oldest message of two merged copies. They decide where the room's archive begins.
+/// The founders of two merged copies, and the time of their oldest message. These decide where the merged
+/// room's archive begins.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MergedRooms {
     founders: [Founder; 2],
@@ -83,8 +84,8 @@ fn has_rows_of_namesake(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, 
                 .any(|(_, row)| row.1.differs_from(founder))))
 }
 
-/// The change that removes the room's row. Its note (`own_rows`) records that the room has ended while nodes
-/// were absent.
+/// The change that removes the room's row. If the room ends while nodes are absent, a copy of this change (a
+/// note, see `own_rows`) records that end.
 fn end_of(name: &BareJid) -> DurableChange {
     ROOMS.remove(name.as_str(), &())
 }
@@ -94,7 +95,7 @@ pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder)
 }
 
 impl MucService {
-    /// When this room ended while nodes were absent, if that was noted ([`end_of`]).
+    /// If this room has ended while nodes were absent, returns the time of the note of that end ([`end_of`]).
     async fn noted_end(&self, name: &BareJid) -> Result<Option<u64>, StoreError> {
         let key = note_key(Founder::ANY, &end_of(name));
         let note =
@@ -124,8 +125,8 @@ impl MucService {
         if self.has_rows_of_all_nodes() { Creation::default() } else { Creation::random() }
     }
 
-    /// Deletes about `count` rows of a room that has ended, but not those of the namesakes of `founder`.
-    /// Returns whether none are left.
+    /// Deletes about `count` rows of an ended room with this `founder`, but no rows of its namesakes. Returns
+    /// whether all rows are deleted.
     pub(super) async fn clear_some_rows(
         &self,
         name: &BareJid,
@@ -138,8 +139,8 @@ impl MucService {
             let is_stored = rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
         }
-        // Spares the rows of a namesake, including rows without a founder. Registrations are removed in any
-        // case, because they would subscribe accounts to the new room.
+        // If a namesake has rows, removes only the rows with our founder: rows without a founder might be the
+        // namesake's. All registrations are removed, because they would subscribe accounts to the new room.
         let only = has_rows_of_namesake(&rows, founder)?.then_some(founder);
         if only.is_some() {
             self.counted_rooms.lock().rooms.remove(name);
@@ -193,7 +194,7 @@ impl MucService {
         }
     }
 
-    /// Asks the members again for a room that this node has not found.
+    /// Asks the other nodes again for a room that this node did not find, and opens the room if it exists.
     async fn open_again(&self, name: &BareJid) -> Result<(), ChangeError> {
         self.separations.wait_for_members(name, self.router.me()).await;
         let creator = self.read_room(name, |state| state.home.creator.clone()).flatten();
@@ -254,20 +255,20 @@ impl MucService {
                 (Founder::ANY, Clearing::All)
             } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
             {
-                // Deletes no messages: a temporary room also shows those that a namesake writes to the
-                // database meanwhile. A persistent room has no namesake there, because the namesake would
-                // have followed the same row.
+                // Deletes no messages of a temporary room: it also shows the messages that a namesake writes
+                // to the database meanwhile, and those must stay. A persistent room has no namesake in a
+                // database, because all nodes read the same row.
                 (founder, Clearing::Nothing)
             } else {
                 (founder, Clearing::Own(reader))
             };
             self.clear_archive(name, clearing).await?;
             self.clear_vcard(name, own).await?;
-            // deletes more at once while nodes are absent: later parts might have to wait for their return
+            // deletes more rows now if nodes are absent: later jobs might have to wait for their return
             let count = if clearing == Clearing::All { FIRST_ROWS_MAX } else { BATCH_ROWS_MAX };
             let is_done = self.clear_some_rows(name, own, count).await?;
             if clearing != Clearing::All {
-                // a room with any note is reviewed when all nodes have met (`review_notes`)
+                // the note makes `review_notes` look at the room again when all nodes are back
                 let note = note_of(name, Founder::ANY, &end_of(name));
                 self.store_unnoted_rows(name, vec![note]).await?;
             }
@@ -290,9 +291,9 @@ impl MucService {
         rows.and_then(|rows| is_opened(&rows, founder)).unwrap_or(false)
     }
 
-    /// Returns whether an open room replaces a private namesake, for which `may_displace` holds. Returns
-    /// `false` if an owner has changed the room from private to open. Otherwise this stores the present time,
-    /// so that the room never shows the earlier private messages, even if it is made private later.
+    /// Decides whether an open room replaces a private namesake, given that `may_displace` holds. It does,
+    /// unless an owner has changed the room from private to open. A replacement stores the present time, so
+    /// that the room never shows the earlier private messages, even if it is made private later.
     pub(super) async fn displace_private(&self, name: &BareJid, founder: Founder) -> bool {
         if self.was_opened(name, founder).await {
             return false;
@@ -325,7 +326,7 @@ impl MucService {
             let other_start = match merged.founders.into_iter().find(|it| it.differs_from(founder))
             {
                 Some(other) => archive_start(&rows, other).ok()?.or(has_all_rows.then_some(0)),
-                // rooms of one founder share the start's row, so the oldest message in a history decides
+                // both copies have the same founder, and so the same stored start: uses their oldest message
                 None => None,
             };
             if let Some(lower) = other_start.or(merged.oldest_micros).filter(|it| *it < start) {

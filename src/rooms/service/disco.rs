@@ -34,8 +34,8 @@ use crate::state::RoomState;
 /// rooms with long names.
 const LISTED_BYTES_MAX: usize = 512 << 10;
 
-/// Asks a node for its part of a page of public rooms. If the page's limit is 1, the number in the answer
-/// counts all of the node's temporary public rooms in that domain.
+/// Asks a node for its part of a page of public rooms. If the client has asked only for the number of rooms
+/// (the limit is then 1), the answer also counts the node's temporary public rooms in that domain.
 pub(super) const PUBLIC_PAGE: Service<PublicPage, (RoomNames, usize)> =
     Service::new(47, "page of public rooms", Codec::POSTCARD, Codec::POSTCARD);
 

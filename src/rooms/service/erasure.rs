@@ -1,5 +1,5 @@
 //! Deletes erased texts from what rooms keep besides their archives: the history, the subject, and the
-//! messages of which absent members have yet to be told. Also raises the erasure of a destroyed room.
+//! messages of which absent members have yet to be told. Also builds the erasure for a destroyed room.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ use crate::service::MucService;
 use crate::state::RoomState;
 
 impl ErasureListener for MucService {
-    /// Returns the room's local subscribers if their mailboxes might have the text, because it was not
-    /// archived.
+    /// Returns the room's local subscribers if the erased text was not archived: their mailboxes might have
+    /// it.
     fn readers<'a>(&'a self, erasure: &'a Erasure) -> ErasureFuture<'a, Vec<BareJid>> {
         Box::pin(async move {
             match &erasure.scope {

@@ -13,7 +13,7 @@ use crate::state::step::SaidMessage;
 /// The maximum size of a room's waiting texts. Beyond it, the oldest are dropped. Unmeasured default.
 const BYTES_MAX: usize = 512 << 10;
 
-/// An account elsewhere that has asked for a room's texts, and may read them now.
+/// An account on another server that has asked for a room's texts, and is currently allowed to read them.
 #[derive(Debug)]
 pub(super) struct RemoteReader {
     pub(super) account: BareJid,
@@ -29,7 +29,7 @@ pub(super) struct Text {
     admission: Admission,
 }
 
-/// For each recently admitted account or domain, the number of the last text before its admission.
+/// For each account or domain that has recently got access to the room, the number of the last earlier text.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers(HashMap<Box<str>, u64>);
 
@@ -67,8 +67,8 @@ impl ForwardedTexts {
         self.texts.push_back(Text { said, number: self.last_number, admission });
     }
 
-    /// Records these accounts and domains as newcomers. They get none of the texts so far, not even those
-    /// that a pass has already taken.
+    /// Records that these accounts and domains have just got access to the room. They get none of the texts
+    /// so far, not even those that a pass (`absent_members`) has already taken.
     pub(super) fn admit(&mut self, accounts: &[BareJid]) {
         self.newcomers.0.extend(accounts.iter().map(|one| (one.as_str().into(), self.last_number)));
     }

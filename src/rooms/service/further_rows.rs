@@ -29,11 +29,11 @@ use crate::state::step::{RoomOutput, RoomStep};
 /// The maximum number of rows that are deleted in one change.
 pub(super) const BATCH_ROWS_MAX: usize = 2_000;
 
-/// How long a room waits for the index of its accounts, whose home nodes may be lost. The index is
-/// then completed in the background. This is an unmeasured default.
+/// How long a room waits for the update of `ACCOUNT_ROOMS`, which is slow if an account's home node is lost.
+/// The update then continues in the background. This is an unmeasured default.
 const INDEX_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The time between two records of a room's use.
+/// The minimum time between two updates of a room's row in `LAST_USE`.
 const USE_SECONDS: u64 = 3_600;
 
 impl MucService {
@@ -77,8 +77,8 @@ impl MucService {
         Ok(())
     }
 
-    /// Reads the rows of the occupants of `other`, a copy of the room that is about to be merged. If this
-    /// node lacks a member's row, the merge tells that member to enter again.
+    /// Reads into the cache the rows of the occupants of `other`, a copy of the room that is about to be
+    /// merged. If this node lacks a member's row, the merge tells that member to enter again.
     pub(super) async fn learn_occupants(&self, other: &RoomState) {
         let name = &other.jid;
         if self.refresh_rows(name).await.is_ok()
@@ -91,7 +91,8 @@ impl MucService {
         }
     }
 
-    /// The stanzas of a step that a new home node sends again, before it has read the room's rows.
+    /// Builds the stanzas of a step that a new home node sends again. The room's cache of rows is not filled
+    /// yet, so for an entering occupant this reads the occupants' memberships and hats itself.
     pub(super) fn stanzas_to_replay(
         &self,
         state: &RoomState,
@@ -110,8 +111,7 @@ impl MucService {
         StepStanzas::new(with_rows().as_ref().unwrap_or(state), number, step)
     }
 
-    /// Stores changes of a room's rows, and updates the index of each account's rooms. A long list is written
-    /// in parts.
+    /// Stores changes of a room's rows, and updates `ACCOUNT_ROOMS`. A long list is written in parts.
     pub(super) async fn store_rows(
         &self,
         name: &BareJid,
@@ -120,7 +120,7 @@ impl MucService {
         self.store_unnoted_rows(name, self.with_notes(name, changes).await?).await
     }
 
-    /// Stores changes of a room's rows without notes (`own_rows`), so a namesake can overwrite them for good.
+    /// Like `store_rows`, but keeps no copies (`own_rows`) to restore the rows if a namesake overwrites them.
     pub(super) async fn store_unnoted_rows(
         &self,
         name: &BareJid,
@@ -131,14 +131,15 @@ impl MucService {
             changes.filter_map(|change| Some(MEMBERS.row_of(change)?.1)).collect::<Vec<_>>()
         };
         let (mut added, removed) = (members(true), members(false));
-        // indexes guests with a hat or a registration too: only the index finds a departed guest's rooms
+        // also adds guests with a hat or a registration to `ACCOUNT_ROOMS`: the job that removes the rows of
+        // guests who have logged out (`departed_guests`) finds the guests in that table
         let written = changes.iter().filter(|change| change.value().is_some());
         let holders = written.filter_map(|change| {
             Some(WORN_HATS.row_of(change).or_else(|| REGISTRATIONS.row_of(change))?.1)
         });
         added.extend(holders.filter(|holder| is_guest(holder.as_str())));
         let store = async {
-            // adds to the index first: an extra room in the index is harmless, but a missing room is not
+            // writes `ACCOUNT_ROOMS` first: an extra room there is harmless, but a missing room is not
             account_rooms::index(&self.modules, name, added, true).await?;
             self.modules.durable.change_in_parts(changes).await
         };
@@ -149,8 +150,8 @@ impl MucService {
         Ok(())
     }
 
-    /// Updates the index for accounts that have got or lost an affiliation, but waits only briefly. An
-    /// account in `removed` stays in the index if it still has a member's row.
+    /// Updates `ACCOUNT_ROOMS` for accounts that have got or lost an affiliation, but waits only briefly. An
+    /// account in `removed` keeps its entry if it still has a row in `MEMBERS`.
     pub(super) async fn update_index(
         &self,
         name: &BareJid,

@@ -1,5 +1,5 @@
-//! Creates a group (`groups`) at its home node. The steps are one job of the room's queue, so another request
-//! finds the group unfinished only after a failure. The owner's subscription is the last thing that is stored.
+//! Creates a group (`groups`) at its home node. The whole creation is one job in the room's queue, so another
+//! request finds the group unfinished only after a failure. The owner's subscription is stored last.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::requests::{NewGroup, RoomAnswer, RoomRequest};
 use crate::service::MucService;
 use crate::state::RoomState;
 
-/// What exists of a group.
+/// How far an earlier attempt to create the group has come.
 struct GroupProgress {
     /// Whether the room subscribes its members, and has no other owners than the requested one.
     is_as_requested: bool,
@@ -41,7 +41,7 @@ impl MucService {
         if existed {
             let progress = self.group_progress(room, owner.as_ref()).await?;
             has_members = !progress.subscribers.is_empty();
-            // continues only an unfinished creation: a group in use must not be shown to further accounts
+            // continues only an unfinished creation, because new members must not get to read a group in use
             let is_unfinished = if has_members {
                 owner.is_some() && progress.subscribers == wanted
             } else {
