@@ -56,7 +56,7 @@ impl Router {
             }
             kind if kind.is_subscription() => {
                 let mut token = self.begin_account_change(session);
-                // the client's acknowledgements must not wait for another server
+                // holds up the client's acknowledgement only for a local contact, never for another server
                 if self.modules.serves(to.domain()) {
                     token = token.with_transit(session.stream.hold_latest_stanza());
                 }
@@ -64,7 +64,7 @@ impl Router {
                 let dedup_id = request_identity::dedup_id(session, &stanza);
                 let context =
                     RouteContext { token, is_repeated, dedup_id, ..RouteContext::default() };
-                // if earlier stanzas wait until the contact's rows are loaded, this one queues behind them
+                // if earlier stanzas wait for the recipient's data to load, this one queues behind them
                 let awaited = self.loading.awaited(stanza.to.as_ref());
                 let Some(account) = awaited.filter(|account| self.loading.has_waiting(account))
                 else {
@@ -95,8 +95,8 @@ impl Router {
     /// # Errors
     /// The error for the sender, if a forged element cannot be removed.
     pub(crate) fn remove_forgeries(&self, message: &mut Stanza) -> Result<(), StanzaError> {
-        // A stamp in the recipient's name would look like one from the recipient's archive. Groupchat
-        // messages are exempt, because a room reflects the client's own stamp.
+        // A `<delay/>` from the recipient's address would seem to come from the recipient's archive.
+        // Groupchat messages are exempt, because a room reflects the client's own `<delay/>`.
         let is_of_recipient = |stamper: &Jid| {
             message.kind != Kind::Message(MessageType::Groupchat)
                 && message.to.as_ref().is_some_and(|to| to.bare_str() == stamper.as_str())
@@ -181,7 +181,6 @@ impl Router {
     /// was handling it panicked or returned early. Runs forever.
     pub async fn recover_abandoned(self: Arc<Self>, mut abandoned: RecoveryReceiver) {
         while let Some(item) = abandoned.recv().await {
-            // handling the same message may panic again
             catch_panic(|| self.reroute_abandoned(item));
         }
     }
@@ -245,8 +244,8 @@ impl Router {
         if let Some(submission) = context.token.submission() {
             submission.note_refusal(StanzaCondition::InternalServerError.into());
         }
-        // The token ends before the error is sent. If sending the error panics too, a token that
-        // has not ended would make the server handle the message again, for ever.
+        // Ends the token before sending the error. Otherwise a panic while sending would drop the token, and
+        // the message would be retried for ever.
         context.token.returned();
         self.bounce(stanza, StanzaCondition::InternalServerError.into());
         None

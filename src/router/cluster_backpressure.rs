@@ -59,13 +59,12 @@ impl ClusterBackpressure {
         self.bytes >= UNCONFIRMED_BYTES_MAX && !self.is_confirmed()
     }
 
-    /// Counts elements that were read from a client. `lag` is the cluster's current lag; if it is `None`, the
-    /// count starts anew.
+    /// Counts XML elements read from a client. Starts again from zero if the cluster has no `lag`.
     pub fn count_elements(&mut self, elements: u32, lag: Option<Duration>) {
         self.elements = lag.map_or(0, |_| self.elements).saturating_add(elements);
     }
 
-    /// Whether reading must pause, because the client has sent one element per `ELEMENT_TIME` of the lag.
+    /// Whether reading must pause: during the `lag`, the client has exceeded one element per `ELEMENT_TIME`.
     pub fn has_used_share(&self, lag: Option<Duration>) -> bool {
         lag.is_some_and(|lag| lag < ELEMENT_TIME * self.elements)
     }

@@ -10,8 +10,8 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
-/// Number of elements after which this node begins a barrier. A slow barrier counts as a lag only if clients
-/// have sent this many further elements meanwhile. Unmeasured default.
+/// This node begins a barrier after reading this many XML elements from its clients. A slow barrier counts as
+/// a lag only if they have sent as many again meanwhile. Unmeasured default.
 const ELEMENTS_MAX: u64 = 1_024;
 
 /// A barrier that takes longer than this shows a lag. Unmeasured default: more than a round trip.
@@ -27,7 +27,7 @@ pub struct ClusterLag {
 }
 
 impl ClusterLag {
-    /// Counts elements that were read from a client.
+    /// Counts XML elements read from a client, and begins a barrier when one is due.
     pub fn count(self: &Arc<Self>, elements: u32, cluster: &Arc<Cluster>) {
         let elements = u64::from(elements);
         if self.elements.fetch_add(elements, Ordering::Relaxed) + elements < ELEMENTS_MAX {

@@ -139,8 +139,8 @@ impl Router {
         }
     }
 
-    /// When a message counts as safe, if it goes to the sessions of `account` on `node`. If one of these
-    /// sessions is resumable, the sender waits until the session's copy has the message.
+    /// Returns at which point a message for `account`'s sessions on `node` may be acknowledged: when `node`
+    /// has received it, or, if one of these sessions is resumable, when the session's copy has it.
     fn safe_when(&self, account: &str, node: NodeId, session_refs: &[SessionRef]) -> SafeWhen {
         let is_recipient = |owner: NodeId, number: u64| {
             owner == node && session_refs.contains(&SessionRef { owner, number })
@@ -152,8 +152,8 @@ impl Router {
         }
     }
 
-    /// Keeps `receipt` until the backup nodes have all that was written to the listed sessions. Sessions of
-    /// other nodes are ignored.
+    /// Keeps `receipt` alive, which delays the sender's acknowledgement, until the backup nodes have all that
+    /// was written to the listed sessions. Ignores sessions of other nodes.
     pub(crate) fn hold_until_mirrored(&self, session_refs: &[SessionRef], receipt: &Transit) {
         if receipt.is_empty() {
             return;
@@ -172,9 +172,9 @@ impl Router {
 
     /// Delivers a stanza and its carbon `copies`.
     ///
-    /// Normally, the sender is acknowledged as soon as one other node has the message. That is too early for
-    /// several sessions, because that node would not deliver to the sessions of other nodes. So such a
-    /// message gets a [`RouteContext::receipt`], which makes the acknowledgement wait for all sessions.
+    /// Normally, the sender is acknowledged as soon as one other node has the message. With several recipient
+    /// sessions that is too early, because that node delivers only to its own sessions. So such a message
+    /// gets a [`RouteContext::receipt`], which makes the acknowledgement wait for all sessions.
     pub(super) fn deliver_with_copies(
         &self,
         stanza: &Stanza,
@@ -252,7 +252,7 @@ impl Router {
     /// stanza's delivery token.
     ///
     /// If a message comes from another node and only some of the sessions have a copy on a backup node, only
-    /// those get a share. A session without a copy would make the sender wait for its client.
+    /// those share the token. A session without a copy would keep its share until its client has the message.
     ///
     /// Returns `false` if one of the sessions has ended. The stanza might then have been routed again.
     pub(super) fn write_to_local_sessions(
@@ -349,8 +349,8 @@ impl Router {
         has_arrived
     }
 
-    /// Queues a stanza for `session`. If the stanza is a message that is safe in the session's copy, its
-    /// sender waits only until the backup node has it, and not for the client.
+    /// Queues a stanza for `session`. If `is_safe_in_queue` accepts the message, the sender's acknowledgement
+    /// waits only until the backup node has the message, and not until the client has it.
     fn queue_for_client(
         &self,
         session: &BoundSession,
@@ -363,8 +363,8 @@ impl Router {
             token.of_sender().duty(),
             Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
         ) || matches!(token.duty(), Some(Duty::InTransit(..)));
-        // If archives are off, even a text from another node counts as safe once the session's copy has it.
-        // From then on, this node is responsible, and stores the text if the client does not acknowledge it.
+        // If archives are off, even a message with text from another node is acknowledged once the session's
+        // copy has it. This node must then store the message if the client does not acknowledge it.
         let is_kept_here = || {
             !self.archive().is_on()
                 && class.is_message()
@@ -402,7 +402,7 @@ impl Router {
     /// The deduplication id under which `message` is written to `session`.
     ///
     /// If the addressed session ends, its messages go to the account's other sessions, which also get carbon
-    /// copies of them. The form that arrives second takes the id of the first, so the session drops it.
+    /// copies of them. Whichever of the two arrives second takes the first one's id, so the session drops it.
     ///
     /// An original with content is dropped only if the client is known to have acknowledged the carbon copy.
     /// Otherwise the carbon copy might end with the session, and only an original goes to the mailbox.
@@ -421,8 +421,8 @@ impl Router {
     /// which are only in the memory of two nodes. That is true of archived messages, of messages without
     /// text, and of headlines, which no mailbox takes.
     ///
-    /// A text that no archive has would be lost with both nodes, so it goes to the mailbox if the client does
-    /// not acknowledge it. If archives are off, all messages count as texts except headlines, receipts
+    /// An unarchived message with text would be lost with both nodes, so it goes to the mailbox if the client
+    /// does not acknowledge it. If archives are off, that applies to all messages except headlines, receipts
     /// (XEP-0184) and markers (XEP-0333).
     pub(crate) fn is_safe_in_queue(&self, account: &str, stanza: &[u8]) -> bool {
         let account = account.as_bytes();
@@ -614,10 +614,10 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
-        // An error makes a room remove the occupant. After a failed delivery that would be wrong: the session
-        // might only be out of reach, or a later one might have its address. An ended session leaves this
-        // server's rooms anyway. Only on the first attempt is the error sent, because nothing else removes an
-        // occupant whose session had ended before the room handled its entry.
+        // A room removes an occupant whose message bounces. After a failed delivery that would be wrong: the
+        // session may only be unreachable, or a new session may have its address; an ended session leaves
+        // this server's rooms anyway. So only a first attempt bounces, to remove an occupant whose session
+        // had ended before the room handled its join.
         if !context.is_first && self.is_for_own_occupant(stanza) {
             debug!("dropped a message of a room that has not reached its session");
             return context.token.delivered();
@@ -722,7 +722,7 @@ pub(crate) fn dedup_id(stanza: &Stanza, context: &RouteContext) -> Option<DedupI
     context.dedup_id.or_else(|| matches!(stanza.kind, Kind::Message(_)).then(of_message))
 }
 
-/// The nodes of these sessions, each once.
+/// Returns the nodes that have these sessions, without duplicates.
 pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 2]> {
     let mut owners: SmallVec<[NodeId; 2]> =
         session_refs.iter().map(|session_ref| session_ref.owner).collect();

@@ -31,8 +31,7 @@ impl DomainFlowControl {
         }
     }
 
-    /// Checks whether reading must pause because the recipients' queues are full. If so, returns
-    /// the time at which to check again. Otherwise returns `None`.
+    /// If reading must pause because the recipients' queues are full, returns when to check again.
     pub fn slowed_until(&self, congestion: &Congestion) -> Option<Instant> {
         congestion.throttled_domains.next_read_at(self.slowed_domain.as_deref()?)
     }

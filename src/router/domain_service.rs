@@ -30,7 +30,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::Separation;
 use crate::route_context::RouteContext;
 
-/// The recipients of an envelope that was meant for a lost node.
+/// The means to deliver an envelope that was meant for a lost node to the sessions adopted from that node.
 #[derive(Clone, Copy)]
 pub struct Adopted<'a> {
     /// The lost node's sessions that this node has adopted, by their numbers on the lost node.
@@ -119,9 +119,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (session, token);
     }
 
-    /// Called when `session` becomes available because its client, after a resumption, has repeated its
-    /// initial presence. A lost node might have handled the first one without updating the session's copy.
-    /// The client has then missed the stanzas that go only to available sessions.
+    /// Called when a client repeats its initial presence after a resumption, and `session` becomes available
+    /// only now. A lost node may have handled that presence without updating the session's copy, so the
+    /// client has missed the stanzas that go only to available sessions.
     fn first_presence_repeated(&self, session: &BoundSession) {
         let _ = session;
     }
@@ -136,9 +136,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (content, dedup_id, adopted);
     }
 
-    /// Called before an adopted session passes its queue to the session that the client has used meanwhile.
-    /// The service removes from `queue` the presence that might be true only on this side of a network split.
-    /// [`Self::catch_up`] later sends the correct presence. The parts of `queue` are in order.
+    /// Called in a merge, before an adopted session passes its `queue` (in order) to the session that has
+    /// won. The service removes presence that might be true only on this side of the split.
+    /// [`Self::catch_up`] later sends the correct presence.
     fn take_doubtful_presence(
         &self,
         session: &BoundSession,
@@ -150,8 +150,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// Called when resumable sessions of a lost node have ended, because no node has adopted them.
     fn sessions_not_adopted(&self) {}
 
-    /// Called when this node learns that the node `by` had given it up. `sessions` are this node's sessions
-    /// that were not adopted meanwhile, and are still running.
+    /// Called when this node learns that the node `by` had treated it as lost. `sessions` are this node's
+    /// sessions that were not adopted meanwhile, and are still running.
     fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
         let _ = (by, sessions);
     }
@@ -179,8 +179,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// The rooms of this service from which these accounts might get messages as subscribers, without
-    /// entering. [`Self::archive_readers`] says whether they really get them.
+    /// Returns the rooms of this service to which `accounts` are subscribed, so that they get messages
+    /// without joining. The list may be too long: [`Self::archive_readers`] says who really gets them.
     fn subscribed_rooms<'a>(
         &'a self,
         accounts: &'a [&'a str],
@@ -204,9 +204,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 /// Hooks of a service that answers requests in place of the server (XEP-0355), or follows the
 /// presence of accounts (XEP-0356).
 pub trait PrivilegedHooks {
-    /// Offers the service a request that is addressed to the server or to an account. Returns
-    /// `None` if the service takes it over. Returns the request if the server itself has to answer
-    /// it.
+    /// Offers the service a request to the server or to an account. Returns `None` if the service takes it
+    /// over, and the request if the server itself has to answer it.
     fn delegate(&self, request: Stanza) -> Option<Stanza>;
 
     /// Handles an IQ response that is addressed to one of this server's domains, and that no other

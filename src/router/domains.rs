@@ -4,8 +4,8 @@
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_xmpp::jid::BareJid;
 
-/// Says to which domain of accounts a service or another subdomain belongs. For a name that belongs to none,
-/// all fields are empty.
+/// The account domain to which a subdomain, such as that of a service, belongs. If the subdomain belongs to
+/// no account domain, all fields are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DomainOwner {
     /// The domain of accounts.
@@ -20,8 +20,8 @@ pub struct DomainOwner {
 /// may do.
 #[derive(Debug, Clone, Default)]
 pub struct Administrators {
-    /// The general value lists the administrators of the server. The value of a domain lists them too,
-    /// followed by the domain's own administrators.
+    /// For each domain, the server's administrators followed by the domain's own. The general value, which
+    /// applies to all other domains, lists only the server's.
     pub by_domain: PerDomain<Vec<BareJid>>,
     /// The addresses of all administrators.
     pub all: DomainSet,

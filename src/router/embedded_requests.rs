@@ -14,9 +14,9 @@ use crate::route_context::RouteContext;
 const NOT_STORED: &str =
     "the message may have been delivered, but what it changes in your account is not stored";
 
-/// Carries out the `request` that was embedded in `message`. The acknowledgement of the message waits for the
-/// answer. If the store fails, the sender gets an error for the message. The size of the account queue limits
-/// the number of open requests.
+/// Carries out the `request` that was embedded in `message`, and delays the message's acknowledgement until
+/// that is done. If the store fails, the sender gets an error for the message. The size of the account queue
+/// limits the number of open requests.
 pub(crate) fn carry_out(
     router: &Router,
     request: Stanza,

@@ -67,8 +67,8 @@ pub enum EnvelopeCommand {
     /// The receiving node has a connection to the recipient's server, or may be able to open one:
     /// send the stanza to that server.
     RemoteServer,
-    /// Route the stanza, a subscription stanza for another domain. It entered the cluster at the receiving
-    /// node, has passed its sender's account queue, and now returns so as to leave in order.
+    /// Route this subscription stanza to another domain. The sender's home node has processed it, and hands
+    /// it back to the node where it entered the cluster, so that it leaves in order with other stanzas.
     AccountQueue,
     /// Write the stanza to the given session, which has resumed a session of the sending node.
     ///
@@ -139,9 +139,9 @@ pub enum EnvelopeCommand {
         /// As in [`Self::Archive`].
         is_repeated: bool,
     },
-    /// Like [`Self::Sessions`], for a text that no archive has. The envelope is not acknowledged until a
-    /// client or the mailbox has the text. So that the sender need not wait that long, the receiving node
-    /// sends a receipt when the sessions' copies have the text.
+    /// Like [`Self::Sessions`], for an unarchived message with text. The envelope is acknowledged only when a
+    /// client or the mailbox has the message. So that the sender need not wait that long, the receiving node
+    /// sends a receipt when the sessions' copies have the message.
     Unarchived(SessionRefs),
 }
 
@@ -234,7 +234,7 @@ pub struct EnvelopeHeader {
 /// addresses, or of many sessions, are larger.
 const SMALL_HEADER_BYTES: usize = 128;
 
-/// When the message in an envelope counts as safe, so that its sender can be acknowledged.
+/// The point at which the message in an envelope is safe, and may be acknowledged to its sender.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum SafeWhen {
     /// The receiving node has the message in memory. The envelope's acknowledgement is not awaited, because
@@ -276,8 +276,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
-        // The receiving node has the message, but is in this node's zone. That is enough if the message came
-        // from another node: that node still keeps it, and itself waits for a copy outside its zone.
+        // The receiving node has the message, but is in the same zone as this node. That is enough if a third
+        // node sent the message here: that node keeps it until a node outside its own zone has it.
         if self.safe_when == SafeWhen::Received
             && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..)))
         {
@@ -298,8 +298,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
             if safe_when == SafeWhen::Mirrored {
                 token.note_replicated();
             }
-            // a copy of the message in the offline store stays there: the session on the other node
-            // fetches the copy, and removes it when the client has the message
+            // ends the token with `stored`, so that a copy of the message in the offline store stays there:
+            // the session on the other node fetches that copy, and removes it when the client has the message
             token.stored();
         }
     }

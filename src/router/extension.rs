@@ -54,8 +54,8 @@ use crate::preview::Preview;
 use crate::settled_call::SettledCall;
 use crate::unread_rows::{RowsRead, UnreadRows, read_contacts};
 
-/// If a failed read holds an event back, the change behind the event is assumed to be at most this old. When
-/// the read succeeds, the events of all changes since then are sent again. This is an unmeasured default.
+/// When an event cannot be sent because a read has failed, it is unknown when its change was made. So once
+/// the read succeeds, events are sent again from this long before the failure. This is an unmeasured default.
 const EVENT_AGE_MICROS: u64 = 10_000_000;
 
 /// Description of an extension, for service discovery and for `docs/reference/protocols.md`.
@@ -215,7 +215,7 @@ pub enum Effect {
     SendMessage(Stanza),
     /// Writes this stanza to these sessions, unchanged and without routing it.
     Write(Vec<SessionRef>, Stanza),
-    /// Removes the row of this unfinished change when the stanzas of the following effects have arrived.
+    /// Deletes the record of this roster change once the stanzas of the following effects have arrived.
     Finish(UnfinishedChange),
     /// Sets the id of the change that causes the following subscription stanzas. Their deduplication ids are
     /// derived from that id. [`Self::Finish`] has this effect too.
@@ -227,8 +227,7 @@ pub enum Effect {
         /// The address that gets the presence.
         viewer: Jid,
     },
-    /// Sends unavailable presence from sessions that became visible to a viewer while the viewer was losing
-    /// the right to see them.
+    /// Sends the viewer unavailable presence from sessions that came online while it was losing access.
     HideSessions(EndOfRight),
     /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
     /// may read it.
@@ -655,20 +654,19 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
 /// The future of a hook of [`AccountEndListener`].
 pub type AccountEndFuture<T = ()> = Pin<Box<dyn Future<Output = Result<T, ChangeError>> + Send>>;
 
-/// Accounts that have ended, each with the time of its end in milliseconds since 1970. Part of the
-/// protocol between nodes.
+/// Removed accounts, with removal times in milliseconds since 1970. Part of the protocol between nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedAccounts(pub BTreeMap<BareJid, u64>);
 
 /// A part of the server whose data refers to accounts. It cleans up after a removed account, so that a later
 /// account of the same name inherits nothing.
 ///
-/// A **holder** is an account or a room whose data refers to an ended account. The ended account's name is
-/// not free until both hooks of all listeners have succeeded. After an error or the loss of a node the hooks
-/// are called again, so repeating them must be harmless.
+/// A **holder** is an account or a room whose data refers to a removed account. The name cannot be registered
+/// again until both hooks of all listeners have succeeded. After an error or the loss of a node the hooks are
+/// called again, so repeating them must be harmless.
 pub trait AccountEndListener: fmt::Debug + Send + Sync {
-    /// Called first, on one node. Changes the rows that any node is allowed to change. Returns the holders,
-    /// each of which is then changed by its home node.
+    /// Called first, on one node. Cleans up the rows that any node is allowed to change. Returns the holders,
+    /// which their home nodes then clean up in `on_each_node`.
     fn begin(
         self: Arc<Self>,
         modules: Arc<Modules>,
@@ -678,8 +676,8 @@ pub trait AccountEndListener: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Called on every node. Changes the state that only this node has, and changes `holders`. These are the
-    /// holders whose home node is this node, as found by any listener.
+    /// Called on every node. Removes references to the `ended` accounts from this node's own state, and from
+    /// `holders`: the holders that any listener has found, and whose home node is this node.
     fn on_each_node(
         self: Arc<Self>,
         router: Arc<dyn RouterHandle>,
@@ -741,9 +739,9 @@ pub trait OfflineClientHooks {
     /// Reports, on any node, that `reader` might have read a conversation of its account. `reader` is a
     /// client, or the account if the client is not known.
     ///
-    /// An answer or a marker moves the read position. So this is called for every message on its way into the
-    /// archive of its sender or of a room, and `is_reading` says whether that message moves the position. The
-    /// caller keeps the returned guard until the message is stored.
+    /// A user marks a conversation as read by replying or by sending a marker. So this is called for every
+    /// message on its way into the archive of its sender or of a room, and `is_reading` says whether the
+    /// message has that effect. The caller keeps the returned guard until the message is stored.
     fn conversation_read(
         &self,
         modules: &Arc<Modules>,
@@ -766,7 +764,7 @@ pub trait OfflineClientHooks {
         let _ = (modules, account, resource);
     }
 
-    /// Whether the extension can wake this client, whose stream may then sleep for much longer.
+    /// Whether the extension can wake this client. If so, its stream waits much longer for it to reconnect.
     fn can_wake(&self, modules: &Modules, client: &FullJid) -> bool {
         let _ = (modules, client);
         false
@@ -782,7 +780,7 @@ pub trait OfflineClientHooks {
         let _ = client;
     }
 
-    /// Called when a stream ends that has been sleeping, that is, waiting for its disconnected client.
+    /// Called when a stream ends while it is waiting for its disconnected client.
     fn stream_ended(&self, router: &Arc<dyn RouterHandle>, client: &FullJid, end: StreamEnd) {
         let _ = (router, client, end);
     }
@@ -791,7 +789,7 @@ pub trait OfflineClientHooks {
 /// How a stream has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamEnd {
-    /// The client knows of the end, or is not meant to come back.
+    /// The client knows that the stream has ended, or is not meant to reconnect.
     Known,
     /// The server has ended it while the client slept.
     Expired,
@@ -880,8 +878,8 @@ pub trait PresenceHooks {
         let _ = (router, node, access, event, is_home);
     }
 
-    /// Sends the events for an account's changes in `period` again, because a node may have held them back
-    /// (see [`Modules::note_unread`]). Called on every cluster node. The hook is allowed to block.
+    /// Sends the PEP events for an account's changes in `period` again, because a failed read may have held
+    /// them back ([`Modules::note_unread`]). Called on every cluster node. The hook is allowed to block.
     fn send_events_again(&self, router: &Arc<dyn RouterHandle>, account: &BareJid, period: Period) {
         let _ = (router, account, period);
     }
@@ -897,12 +895,12 @@ pub trait PresenceHooks {
     }
 }
 
-/// A period in which nodes were apart. It is over: all nodes have the same members and rows again.
+/// A past period in which nodes were apart. By now, all nodes have the same members and rows again.
 #[derive(Debug)]
 pub struct Separation {
     /// The period, with a margin for the time that it took to notice the separation.
     pub period: Period,
-    /// The sessions of this node to serve. Their contests are decided, and they have their missed messages.
+    /// This node's sessions that must catch up. They have their missed messages, and no contest is open.
     pub sessions: Vec<Arc<BoundSession>>,
     /// The sessions and occupants whose presence changed on any side of the split, by account or room.
     pub changed: BTreeMap<BareJid, BTreeSet<FullJid>>,

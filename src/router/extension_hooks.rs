@@ -89,8 +89,8 @@ impl ExtensionHooks {
         Arc::new(Self { router: router.clone(), modules: Arc::clone(modules) })
     }
 
-    /// Whether an extension keeps a stanza from a session of this node. If so, its sender has been
-    /// sent the extension's error.
+    /// Whether a rule of an extension refuses a stanza for this node's `session`. If so, this call has sent
+    /// the rule's error to the sender.
     pub(super) fn is_refused_for_session(&self, session: SessionRef, bytes: &Bytes) -> bool {
         if StanzaClass::of(bytes).is_iq() {
             return false;
@@ -234,7 +234,7 @@ impl ExtensionHooks {
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
         let members = self.modules.cluster.members();
-        // absent nodes are included: the envelope is returned, and then kept for their sessions
+        // also sends to absent nodes: the envelope comes back, and is then kept for their sessions
         let absent = self.router.adoption.absences.nodes().into_iter();
         let absent = absent.filter(|node| !members.contains(*node));
         for node in members.others().map(|member| member.node.id).chain(absent) {
@@ -269,7 +269,7 @@ impl ExtensionHooks {
     ) where
         I: Iterator<Item = Cow<'a, Stanza>>,
     {
-        // events of local rooms are not reported: these rooms themselves wake subscribers without a session
+        // skips stored events of this server's rooms, which themselves wake subscribers without a session
         let is_announced = |message: &Stanza| {
             matches!(place, WaitingPlace::OfflineStore)
                 && room_events::is_event(message)
@@ -336,8 +336,9 @@ impl ExtensionHooks {
         drop(self.begin_reading(reader, &|| true));
     }
 
-    /// Like [`Self::report_reading`], for a message of `reader` that an archive is about to get. The caller
-    /// keeps the result until the message is stored. `is_reading` is called only if an extension needs it.
+    /// Like [`Self::report_reading`], for a message from `reader` that is about to be archived. The caller
+    /// keeps the returned guard until the message is stored. `is_reading` says whether the message marks its
+    /// conversation as read.
     pub fn begin_reading(&self, reader: &Jid, is_reading: &dyn Fn() -> bool) -> Transit {
         let mut reading = Transit::default();
         for hooks in self.router.local_router.offline_client_hooks() {
@@ -399,7 +400,7 @@ impl ExtensionHooks {
         hooks.any(|hooks| hooks.can_wake(&self.modules, client))
     }
 
-    /// Tells the extensions that the stream of a client that can be woken sleeps.
+    /// Tells the extensions that a stream has begun to wait for its disconnected client, which can be woken.
     pub fn report_sleeping_stream(&self, client: &FullJid) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.stream_sleeps(&self.router.handle(), client);
@@ -413,7 +414,7 @@ impl ExtensionHooks {
         }
     }
 
-    /// Tells the extensions that a stream that has slept has ended.
+    /// Tells the extensions that a stream has ended while it was waiting for its disconnected client.
     pub fn report_stream_end(&self, client: &FullJid, end: StreamEnd) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.stream_ended(&self.router.handle(), client, end);

@@ -20,9 +20,9 @@ use crate::filtering::decision::MessageOrigin;
 use crate::route_context::RouteContext;
 use crate::submissions::may_be_stored;
 
-/// How long the acknowledgement to another server waits until one message is stored. The wait holds up the
-/// acknowledgements of all later stanzas, so after this time the message is acknowledged and its sender gets
-/// an error. Unmeasured default.
+/// How long the acknowledgement of a message from another server waits for the message to be stored. The wait
+/// delays the acknowledgements of all later stanzas, so after this time the message is acknowledged anyway,
+/// and its sender gets an error. Unmeasured default.
 const STORE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Routes a stanza from another server, whose `from` has been verified. A stanza for a guest is refused as if

@@ -73,7 +73,7 @@ impl Router {
                     time,
                     is_repeated,
                     has_missed_session: true,
-                    // if the home node has changed, a query follows the client's changes to the new one
+                    // if the home node has changed, a query goes to the new one, which has the latest changes
                     follows_account_change: true,
                     ..context
                 };
@@ -88,7 +88,7 @@ impl Router {
                 });
             }
             EnvelopeCommand::AccountQueue => {
-                // a child token hides that the stanza came in an envelope, so it counts as entering here
+                // the child token hides the envelope, so the stanza is routed as if it had just entered here
                 let context = RouteContext { token: context.token.child(), ..context };
                 self.reroute(stanza, context);
             }
@@ -174,8 +174,8 @@ impl Router {
             tries = ack_duty.tries(),
             "a delivery from another node failed at every try and was dropped; if it was a stanza for one addressee, its sender gets an error"
         );
-        // The envelope is acknowledged before the error is sent. If sending the error panics too,
-        // an envelope without acknowledgement would be handled again, for ever.
+        // Acknowledges the envelope before sending the error. Otherwise a panic while sending would leave the
+        // envelope unacknowledged, and it would be retried for ever.
         ack_duty.acknowledge();
         if header.command.has_single_recipient() && !stanza.is_empty() {
             self.parse_from_node(stanza, |stanza| {
@@ -301,7 +301,7 @@ impl Router {
                 context.token.forwarded();
             }
             EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
-            // nothing to do: `retry_context` has dropped the envelope's observer, which fails the backup link
+            // the backup link learns of the failure because `retry_context` has dropped the envelope's token
             EnvelopeCommand::SessionCopies => context.token.returned(),
             // the node that had adopted the sessions of `lost` is now lost too
             EnvelopeCommand::ForAdopted(lost) => {

@@ -124,7 +124,7 @@ pub struct Router {
     pub resumption: Arc<Resumption>,
     /// Continues the resumable sessions of lost nodes from their copies.
     pub adoption: Arc<Adoption>,
-    /// Removes accounts, and whatever they have left behind.
+    /// Removes accounts, and the data that refers to them.
     pub removal: Arc<AccountRemoval>,
     /// Reports deleted texts to all parts of the server that keep copies.
     pub erasures: Arc<Erasures>,
@@ -132,7 +132,7 @@ pub struct Router {
     loading: Arc<OwnerLoading>,
     /// Sends IQ requests of this server, and waits for their answers.
     pub outbound_iqs: Arc<OutboundIqs>,
-    /// Sends stanzas for operators, and tells their commands of refusals.
+    /// Sends the stanzas that operators submit, and reports refusals back to their commands.
     pub operator_stanzas: Arc<OperatorStanzas>,
     /// Holds back the acknowledgement to a message's sender while the message is not stored.
     pub receipts: Arc<Receipts>,
@@ -179,8 +179,8 @@ impl RoutePlan<'_> {
 /// Unfinished work of this node. If all fields are 0, the node may stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnfinishedWork {
-    /// The sum of the accounts with queued jobs or waiting stanzas, the pairs of addresses with waiting
-    /// stanzas, the messages that wait to be archived, and the pending corrections of presence.
+    /// Total number of accounts with queued jobs or waiting stanzas, pairs of addresses with waiting stanzas,
+    /// messages that wait to be archived, and pending corrections of presence.
     pub accounts: usize,
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
@@ -283,7 +283,7 @@ impl Router {
     }
 
     /// Like [`Self::wait_for_lost_node_changes`], but only for the changes that have already reached this
-    /// node. It asks no other node, so messages can use it without being held up by a silent one.
+    /// node. It asks no other node, so a silent node cannot delay the messages that wait for it.
     pub async fn flush_after_loss(&self) {
         self.node_changes.wait_for_lost_node().await;
     }
@@ -430,7 +430,7 @@ impl Router {
         self.deliver_by_plan(self.plan(&stanza, to, &context), stanza, to, context);
     }
 
-    /// The first half of [`Self::plan_and_deliver`], for a caller that adds an archive id in between.
+    /// The first half of [`Self::plan_and_deliver`], for a caller that adds an archive id before delivery.
     pub fn plan(&self, stanza: &Stanza, to: &Jid, context: &RouteContext) -> RoutePlan<'_> {
         let choice = self.resumption.choices.begin();
         let mut entries = self.modules.sessions.candidates(to.bare_str());
@@ -533,7 +533,7 @@ impl Router {
         }
     }
 
-    /// Returns a stanza to its sender with an error, if its kind is answered with errors.
+    /// Returns a stanza to its sender with an error, unless stanzas of its kind get no errors.
     pub fn bounce(&self, stanza: &Stanza, error: StanzaError) {
         // a client must learn that its change of a subscription was not stored
         let is_unstored = stanza.kind.is_subscription()

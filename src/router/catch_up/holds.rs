@@ -1,10 +1,10 @@
-//! The sessions that hold back new messages since nodes have met. A round releases each one that it has
-//! served. The others are released when no node needs a round, the database is away, or a round is stuck.
+//! Tracks the sessions that hold back new messages after a split, until a round has brought the missed ones.
+//! The hold also ends when no node needs a round, the database is unreachable, or a round is stuck.
 //!
-//! A session is served when every member has sent its part of the archives. A hanging disk delays that by
-//! about 6 s, until its node stops being a home node. An unreadable file delays it by about 10 s, until its
-//! node gives the file up. After 30 s the hold ends with a warning, and the round goes on. If all keepers of
-//! an archive are absent, the hold ends when the session has what the members have.
+//! A round releases a session when every node has sent its part of the archives. A hanging disk delays that
+//! by about 6 s, until its node stops being a home node. An unreadable file delays it by about 10 s, until
+//! its node sets the file aside. After 30 s the hold ends with a warning, and the round goes on. If all
+//! keepers of an archive are absent, the hold ends when the session has the live nodes' messages.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -36,7 +36,6 @@ impl Held {
     }
 }
 
-/// The sessions that hold back new messages for a round.
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     held: Mutex<Option<Held>>,
@@ -60,8 +59,8 @@ impl Holds {
         }
     }
 
-    /// Waits until a hold begins, and ends it when `needless` completes or after `HOLD_TIME_MAX`, not
-    /// counting standstills. Returns early if a further hold begins.
+    /// Waits until a hold begins. Ends the hold when the future `needless` completes, or after
+    /// `HOLD_TIME_MAX` not counting standstills. Returns without ending it if another hold begins meanwhile.
     pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
         let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };

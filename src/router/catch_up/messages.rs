@@ -1,9 +1,9 @@
-//! Gives sessions of this node the messages of an archive whose ids they do not know.
+//! Delivers missed messages from an archive to the sessions of this node.
 //!
-//! While a node is absent, a session remembers up to 8,192 further ids. A message whose id the session does
-//! not know comes again, under the same archive id. If a client has missed more than
-//! `[c2s] outbox_bytes_max`, it gets the messages as fast as it reads. If that takes over 30 s, or the client
-//! sleeps, its session ends with `reset`, and the client reads the archive itself.
+//! A message counts as missed if the session does not remember its deduplication id, so a session remembers
+//! up to 8,192 extra ids while a node is absent. A forgotten message comes twice, with the same archive id.
+//! If a client has missed more than `[c2s] outbox_bytes_max`, it gets the messages as fast as it reads. If
+//! that takes over 30 s, or the client sleeps, its session ends with `reset`, and it reads the archive.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -45,20 +45,19 @@ pub(super) const READ: Service<(BareJid, Period), Option<ReadPage>> =
 /// get a message twice: from the round and from its query. This is an unmeasured default.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a pass waits for the subscriptions of its sessions. This is an unmeasured default.
+/// Timeout for looking up the rooms to which the sessions' accounts are subscribed. An unmeasured default.
 const SUBSCRIPTIONS_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long to wait before checking again whether a client has made space in its queue.
 const QUEUE_PAUSE: Duration = Duration::from_millis(10);
 
-/// Maximum number of such pauses for one session, 30 s in all. The session is then ended, because it holds up
-/// the round.
+/// After this many `QUEUE_PAUSE`s (30 s in all), a session is ended, because it delays the round.
 const QUEUE_PAUSES_MAX: u32 = 3_000;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReadPage {
     pub(super) page: PeriodPage,
-    /// The sessions that are in the room, sorted.
+    /// The full JIDs of the room's occupants, sorted. Empty for the archive of an account.
     pub(super) occupants: Vec<Jid>,
     /// The coverage of `page`. It is left out of the encoded answer if the archive is whole.
     #[serde(skip_serializing_if = "Coverage::is_whole", deserialize_with = "appended")]
@@ -116,20 +115,21 @@ impl Recipient {
         }
     }
 
-    /// The time from which the session gets the missed messages of `room`. Usually 0, for all. It is the time
-    /// of entering the room if the client reads no archive, or has declined history and got later messages.
+    /// Returns the time from which the session gets missed messages of `room`: usually 0, meaning all.
+    /// Returns when it entered the room if its client reads no archive, or has declined history and got later
+    /// messages.
     async fn due_since(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> u64 {
         let oldest =
             page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
         let Some(oldest) = oldest else { return 0 };
         let life = self.login..=router.modules.durable.cluster_time_micros();
         if !reads_archive(&self.session) {
-            // starts at the entry, because the session does not know the ids of the history that it got then
+            // omits messages from before the join: the session lacks the ids of the history sent then
             return room_history::welcomed_at(&self.session, room.as_str(), life);
         }
         let entry = room_history::declined_until(&self.session, room.as_str(), life);
         let Some(entry) = entry.filter(|entry| oldest < *entry) else { return 0 };
-        // looks for later messages beyond the round's period, which may have ended before the entry
+        // reads beyond the round's period, which may have ended before the client entered the room
         let request = (room.clone(), Period { first: oldest.max(self.login), last: u64::MAX });
         let Ok(Some(later)) = read_at_home(router, &request).await else { return entry };
         let has_later = later.page.rest.is_some()
@@ -181,8 +181,8 @@ pub(super) fn reads_archive(session: &BoundSession) -> bool {
     session.row().flags & READS_ARCHIVE != 0
 }
 
-/// If `request` queries the account's archive after a certain message, returns the id that marks this message
-/// as [fetched](DedupId::fetched_from).
+/// If `request` asks the account's archive for messages after a given one, the client already has that one.
+/// Returns the deduplication id with which the session records this fact.
 pub(super) fn id_before_query(session: &BoundSession, request: &Stanza) -> Option<DedupId> {
     let elements = request.elements().ok()?;
     let query = elements.first().filter(|child| child.is("query", MAM))?;
@@ -206,7 +206,7 @@ pub(super) fn rooms_of(router: &Router, session: &BoundSession) -> Vec<BareJid> 
     rooms
 }
 
-/// The subscriptions of the accounts of `sessions`, by account.
+/// Returns the rooms to which each account of `sessions` is subscribed.
 pub(super) async fn subscriptions(
     router: &Router,
     sessions: &[Arc<BoundSession>],
@@ -238,7 +238,7 @@ async fn read(router: &Router, owner: &BareJid, mut period: Period) -> Option<Re
     let (room_reader, mut occupants) = match service {
         Some(service) => {
             let (room_reader, occupants, merged_micros) = service.archive_readers(owner).await?;
-            // occupants kept missing messages until the two sides of the room were merged
+            // extends the period: occupants missed messages until the two sides of the room were merged
             if merged_micros > period.last {
                 period.last = merged_micros.saturating_add(Sending::WAIT_MICROS_MAX);
             }
@@ -376,7 +376,7 @@ fn for_subscriber(
     Some((room_events::for_session(&event, &session.jid.bare()), dedup_id))
 }
 
-/// A message of the account as `session` would have got it: itself, as a carbon copy, or not at all.
+/// Returns an archived message in the form that `session` would have got: original, carbon copy, or `None`.
 fn for_device(
     router: &Router,
     session: &BoundSession,

@@ -65,14 +65,14 @@ use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
 
-/// Asks the leader for a round among these members. As with `PREPARE` and `SWEEP`, the answer says whether
-/// the work is done.
+/// Asks a node to lead a round for the period among the listed nodes. As with `PREPARE` and `SWEEP`, the
+/// answer says whether the work is done.
 const LEAD: Service<(Period, Vec<NodeId>), bool> =
     Service::new(145, "round of catching up", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(PASS_TIME_MAX)
         .repeatable();
 
-/// Asks a node for the latest period that it knows to need a round.
+/// Asks a node for the latest period of separation that still needs a round.
 const OPEN: Service<(), Option<Period>> =
     Service::new(148, "period to catch up on", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(60))
@@ -90,13 +90,13 @@ const SWEEP: Service<Round, bool> =
         .deadline(PASS_TIME_MAX)
         .repeatable();
 
-/// Tells a member that the sender has met these nodes again. New messages from these nodes may reach the
-/// member's sessions through the sender, before the member has met the nodes itself.
+/// Tells a node that the sender is connected to the listed nodes again. The sender may pass their new
+/// messages on to that node's sessions before that node has reconnected to them itself.
 const MEETING: Service<Vec<NodeId>, ()> =
     Service::new(142, "nodes that are back", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Tells a member that the sender can read an archive file again. Earlier comparisons of the logs and earlier
-/// rounds lacked the messages of that file, so they no longer count.
+/// Tells a node that the sender can read an archive file again. The nodes must compare their logs and run a
+/// round again, because they have done both without the messages of that file.
 const RESTORED: Service<NodeId, ()> =
     Service::new(154, "restored archive files", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(PASS_TIME_MAX)
@@ -105,8 +105,7 @@ const RESTORED: Service<NodeId, ()> =
 /// Deadline for one pass, in which a node reads its sessions' archives. The next pass does what is left.
 const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Maximum number of passes over the sessions in one try of a round. After that, other periods get their
-/// turn.
+/// Maximum number of passes over the sessions in one attempt at a round, so that other periods get a turn.
 const PASSES_MAX: usize = 8;
 
 /// How long a round waits for the disks before it is tried again. This is an unmeasured default.
@@ -121,7 +120,7 @@ const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::
 /// Pause between two tries to serve the sessions that still hold back messages. Unmeasured default.
 const REST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Reads the last field of a postcard value, which is left out if it has its default.
+/// Deserializes an optional last field of a postcard value. Returns the default if the field is missing.
 fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     input: D,
 ) -> Result<T, D::Error> {
@@ -156,7 +155,7 @@ pub struct CatchUp {
     sweep: Mutex<Option<(u64, Sweep)>>,
     /// The number of the latest round for which sessions have begun to hold back messages.
     held_for: AtomicU64,
-    /// The latest round that has served sessions here, with [`Sweep::begin`].
+    /// The latest round that has made a pass over this node's sessions, with its [`Sweep::begin`].
     served: watch::Sender<Option<(Round, Instant)>>,
 }
 
@@ -226,15 +225,16 @@ impl CatchUp {
         self.separations.wait_until_all_are_swept().await;
     }
 
-    /// To be called before a client logs in at this node, and before an account's message is archived here.
+    /// Notes that this node is in use, so that from now on it records which nodes are missing. Call it before
+    /// a client logs in at this node, and before an account's message is archived here.
     pub fn note_work(&self) {
         self.separations.note_work();
     }
 
-    /// If `request` is an archive query, notes which message the client of `session` has already. `flag` is
-    /// the session flag that the request sets. To be called before that flag is set.
+    /// If `request` queries the archive after a given message, notes that the client has that message. Call
+    /// it before setting `flag`, the session flag that the request causes.
     pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza, flag: u8) {
-        // after its first archive query, a round also owes the client the messages from before its login
+        // from its first archive query on, a client is also owed messages from before its login: hold again
         if flag == READS_ARCHIVE
             && !messages::reads_archive(session)
             && let Some(session) = self.modules.sessions.local(session.number)
@@ -276,7 +276,7 @@ impl CatchUp {
         self.holds.begin(&self.modules.sessions.all_local());
     }
 
-    /// Like `hold_messages`, for a session that continues a stream which may not have caught up.
+    /// Adds `session` to the hold in progress, because its stream may not have caught up on its former node.
     pub(crate) fn hold_successor(&self, session: &Arc<BoundSession>) {
         self.separations.note_successor();
         self.holds.include(session);
@@ -308,8 +308,8 @@ impl CatchUp {
         }
     }
 
-    /// Waits for an outage of the database. No round can read the archives then, so the holds must end, or
-    /// online users could not chat.
+    /// Returns when the database is known to be unreachable. No round can read the archives then, so the
+    /// holds must end, or online users could not chat.
     async fn wait_until_database_is_away(&self) {
         // messages that are already on their way between nodes can still be put in order
         self.modules.cluster.barrier().await;
@@ -458,14 +458,14 @@ impl CatchUp {
         if round.members != self.member_ids() {
             return false;
         }
-        // holds usually begin when nodes meet, but this node may have started after that meeting
+        // sessions usually begin to hold back when nodes reconnect, but this node may have started later
         if self.held_for.swap(round.number, Ordering::Relaxed) != round.number {
             self.hold_messages();
         }
         // waits for messages in transit: they would count as missed, and overtake those that are held back
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
-        // this round ends all holds that began before `begin`, so it must fail if a later period is open
+        // a round ends all holds from before `begin`, so it must fail if a later split still needs a round
         let begin = Instant::now();
         if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
             return false;

@@ -1,12 +1,12 @@
-//! Asks the home node of an account for late pushes. The home node pushes only to the sessions that it knows.
-//! If it has only just met this node, it may lack their rows, so this node passes a barrier with it first.
+//! Asks the home node of an account to send the pushes that sessions have missed. A home node that has only
+//! just met this node may not know its sessions yet, so a barrier goes before the request.
 
 use jabiru_cluster::services::Service;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::Router;
 
-/// Returns whether the sessions of this node get the pushes. If not, the caller must ask again.
+/// Asks the home node of `account` for pushes. Returns `false` if the caller must ask again.
 pub(super) async fn ask_home_node<Q>(
     router: &Router,
     service: Service<Q, bool>,

@@ -1,10 +1,10 @@
-//! Whether a client wants the messages of a room from before its entry. A session notes that as a
-//! [`RoomFact`]. If the session has forgotten the fact, its client gets all messages.
+//! Records, as a [`RoomFact`] in the session, whether a client wants a room's messages from before it
+//! entered. If the session has forgotten the fact, a round gives its client all messages.
 //!
-//! A message from before the entry can then arrive behind later messages. The later messages cannot wait,
-//! because the client may query the archive only after them, or never. Nor can the earlier message be left
-//! out for its age. A client queries only back to its last message, and may have got that from a side of the
-//! split that lacked the earlier one.
+//! A message from before the client entered can arrive behind later messages. The later messages cannot wait,
+//! because the client may query the archive only after them, or never. Nor can the round omit the old
+//! message: a client queries only back to its last message, which may have come from a side of the split that
+//! lacked the old one.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +14,7 @@ use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::namespaces::{MAM, MUC};
 use jabiru_xmpp::stanza::Stanza;
 
-/// Whether a stanza for a room asks for earlier messages. `None` unless it is an entry or a query.
+/// Whether a stanza for a room asks for earlier messages. `None` unless it is a join or an archive query.
 fn asks_for_history(stanza: &Stanza) -> Option<bool> {
     match stanza.kind {
         Kind::Iq(IqType::Set) => (&*stanza.child.as_ref()?.ns == MAM).then_some(true),
@@ -28,16 +28,16 @@ fn asks_for_history(stanza: &Stanza) -> Option<bool> {
     }
 }
 
-/// Notes what the client of `session` has sent to `room`. To be called before the stanza is routed.
+/// Notes whether `stanza` asks `room` for earlier messages. Call it before the stanza is routed.
 pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_millis: u64) {
     let Some(is_wanted) = asks_for_history(stanza) else { return };
-    // `HistoryDeclined` is never noted after `HistoryWanted`. A session forgets older facts first, so it
-    // would be left with only `HistoryDeclined`.
+    // Notes no `HistoryDeclined` after `HistoryWanted`: a session forgets older facts first, so it would
+    // later look as if the client had never wanted history.
     if is_wanted {
         session.note_seen(RoomFact::HistoryWanted.id(room));
     } else if !session.dedup_window().contains(RoomFact::HistoryWanted.id(room)) {
         session.note_seen(RoomFact::HistoryDeclined.id(room));
-        // only the first entry sets the time, because the client is owed the messages since then
+        // only the first join sets the time, because the client is owed all messages since then
         let has_entered =
             session.sent_presence().directed_to.iter().any(|to| to.bare_str() == room);
         if !has_entered && !session.stream.is_resending() {
@@ -46,9 +46,9 @@ pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_mill
     }
 }
 
-/// The time at which the client has asked to enter `room` without history. `None` if it has not, or has also
-/// asked for earlier messages. `life` runs from the client's login until now, and its start is returned if
-/// the time is unknown. All times are in microseconds of cluster time.
+/// Returns when the client joined `room` without history; `None` if it has not, or has also asked for earlier
+/// messages. `life` is the time from the client's login until now. If the time of the join is unknown,
+/// returns the login time. All times are in microseconds of cluster time.
 pub(super) fn declined_until(
     session: &BoundSession,
     room: &str,
@@ -63,13 +63,13 @@ pub(super) fn declined_until(
     Some(latest_time(known.values_of(RoomFact::EnteredAt, room), life))
 }
 
-/// Notes that `room` has confirmed the entry of `session`.
+/// Notes the time at which `room` confirmed that `session` has joined.
 pub(super) fn note_welcome(session: &BoundSession, room: &str, now_millis: u64) {
     // rounded up, because the history may have a message of the same millisecond
     session.note_seen(RoomFact::WelcomedAt(now_millis + 1).id(room));
 }
 
-/// When `room` has confirmed the entry of `session`. For `life`, see [`declined_until`].
+/// Returns when `room` confirmed that `session` has joined. For `life`, see [`declined_until`].
 pub(super) fn welcomed_at(session: &BoundSession, room: &str, life: RangeInclusive<u64>) -> u64 {
     latest_time(session.dedup_window().values_of(RoomFact::WelcomedAt, room), life)
 }

@@ -76,8 +76,8 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
                     (BareJid::parse(account), BareJid::parse(contact))
             {
                 if !is_item {
-                    // the side of the split that has ended a subscription has sent unavailable presence only
-                    // for the sessions that it knew
+                    // The subscription may have ended on the other side of the split, which could not send
+                    // unavailable presence for this node's sessions.
                     for session in router.modules.sessions.local_sessions(&account) {
                         router.presence.hide_from(&session, &[contact.clone().into()]);
                     }
@@ -105,8 +105,8 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
     });
 }
 
-/// Pushes the contacts of `account` that were changed in `period`, except those whose present state all of
-/// `sessions` have got. Returns whether that is done.
+/// Pushes the contacts of `account` that changed in `period`, except those that are up to date in all of
+/// `sessions`. Returns `false` if the caller must try again.
 pub(super) async fn push_changed(
     router: &Router,
     account: &BareJid,
@@ -136,7 +136,7 @@ async fn missed_in(
     Ok(LateContacts { account: account.clone(), contacts })
 }
 
-/// Removes the contacts whose present state all of `sessions` have got. A contact that cannot be read stays.
+/// Drops the contacts that are up to date in all of `sessions`. Keeps a contact that cannot be read.
 fn remove_shown(
     modules: &Modules,
     account: &BareJid,
@@ -171,7 +171,7 @@ async fn push(router: &Router, late: &LateContacts, version: &str) -> bool {
     for (contact, is_item) in contacts.into_iter().zip(late.contacts.values()) {
         let contact = router.modules.contacts.merge_shared(account, contact);
         if contact.item.is_some() || *is_item {
-            // the push has no roster version, which would also cover changes that are not pushed yet
+            // omits the roster version, or the client would assume that no further changes are missing
             let query = push_query(&contact, None);
             let pushes = sessions.iter().map(|to| push_stanza(account, to, query.clone()));
             router.apply_effects(pushes.map(Effect::Route).collect());

@@ -1,5 +1,5 @@
-//! Pushes what an account has changed in a period besides its roster: its block list. The home node makes the
-//! pushes, in order with the other changes of the account.
+//! Pushes the changes of a block list that an account's sessions have missed in a split. The home node sends
+//! the pushes, in order with the other changes of the account.
 //!
 //! Each node also hides its sessions from the contacts that are no longer allowed to see them, because the
 //! other side of the split has hidden only the sessions that it knew.

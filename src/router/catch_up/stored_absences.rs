@@ -1,5 +1,5 @@
-//! Keeps the `absence_ledger` in a file, and compares it with the ledgers of nodes that come back. The ledger
-//! is not in a table, because a node that is cut off may not reach its database either.
+//! Saves the `absence_ledger` in a file, and compares it with the ledgers of returning nodes to find *debts*:
+//! periods that need a round. It uses no table, because an isolated node may not reach its database.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +29,7 @@ use crate::extension::Modules;
 pub(super) const COMPARE: Service<Testimony, Testimony> =
     Service::new(143, "absences of nodes", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// The file in the data directory. Another format gets another name.
+/// Name of the ledger's file in the data directory. Change the name when the format changes.
 const FILE_NAME: &str = "absences-1";
 
 /// How often a ledger that has entries is updated and saved.
@@ -47,10 +47,10 @@ pub(super) struct Separations {
     /// The members that the ledger knows of. Locked before the ledger.
     members: Mutex<Arc<ClusterMembers>>,
     asked: Mutex<BTreeSet<NodeId>>,
-    /// The nodes that other members have met again, but this node has not. Cleared when the members change.
+    /// Nodes that have reconnected to others, but not yet to this node. Cleared when the members change.
     announced: Mutex<BTreeSet<NodeId>>,
     has_worked: AtomicBool,
-    /// Whether the ledger was written under another name: see [`Self::take_over_absences`].
+    /// Whether this node had another name when it wrote the ledger: see [`Self::take_over_absences`].
     has_former_name: AtomicBool,
     /// The number of restored archive files at the last check. When it changes, all debts need a round again.
     restored_count: AtomicUsize,
@@ -89,7 +89,6 @@ impl Separations {
             router: router.clone(),
             modules: Arc::clone(modules),
             ledger: Mutex::new(read_ledger(&modules.data_dir.join(FILE_NAME))),
-            // starts with this node alone; `note_members` adds the other members
             members: Mutex::new(Arc::new(modules.cluster.members().with_others(|_| false))),
             asked: Mutex::default(),
             announced: Mutex::default(),
@@ -130,15 +129,15 @@ impl Separations {
         self.comparisons.notify_waiters();
     }
 
-    /// The absences that this node tells another one. After a standstill, this first waits until the members
-    /// are settled: the ledger lacks the absences of members whose loss has not shown yet.
+    /// Returns this node's absences, for another node to compare with its own. After a standstill, first
+    /// waits until the membership has settled, because the ledger lacks losses that are not detected yet.
     async fn testimony(&self) -> Testimony {
         self.modules.cluster.standstill.settled().await;
         let node = self.modules.cluster.me().name.clone();
         Testimony { node, absences: self.ledger.lock().absences.clone() }
     }
 
-    /// Notes a change of the members. Returns the new members if a round may be needed, and else nothing.
+    /// Notes a change of membership. Returns the nodes that have just arrived if a round may be needed.
     pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> Vec<NodeId> {
         let now = self.modules.cluster_micros();
         let unnoticed = |node| {
@@ -154,8 +153,8 @@ impl Separations {
         let mut arrived = Vec::from_iter(arrived.map(|one| one.node.id));
         if !arrived.is_empty() && self.has_former_name.load(Ordering::Relaxed) {
             self.change(Ledger::owe_again);
-            // The other nodes have noted no absence under this node's new name. An id that no member has
-            // makes them start a hold anyway, so that this node's offline messages wait for the round.
+            // The other nodes have noted no absence under this node's new name. Announcing an unknown node id
+            // makes their sessions hold back anyway, so that this node's offline messages wait for the round.
             arrived.push(NodeId::default());
         } else if !may_owe {
             arrived.clear();
@@ -163,7 +162,7 @@ impl Separations {
         arrived
     }
 
-    /// Notes that another member has met `nodes` again. Returns whether any of them is new to this node.
+    /// Notes that another node has reconnected to `nodes`. Returns whether this node did not know of one yet.
     pub(super) fn note_announced(&self, nodes: &[NodeId]) -> bool {
         let members = self.members.lock();
         let mut announced = self.announced.lock();
@@ -172,8 +171,8 @@ impl Separations {
         announced.len() > count
     }
 
-    /// On the first call, begins an absence for each node that is missing. So a node that starts before the
-    /// others notes no absence until it has a session or archives a message.
+    /// On the first call, records each missing node as absent. Thus a node that merely starts before the
+    /// others records no absence until it has a session or archives a message.
     pub(super) fn note_work(&self) {
         if self.has_worked.load(Ordering::Relaxed) {
             return;
@@ -187,7 +186,7 @@ impl Separations {
         }
     }
 
-    /// Like [`Self::note_work`], for a session that continues a stream, which can be this node's first work.
+    /// Like [`Self::note_work`], when this node takes over a stream. Does nothing if no node is missing.
     pub(super) fn note_successor(&self) {
         if !self.has_worked.load(Ordering::Relaxed)
             && !absent_nodes(&self.modules.cluster).is_empty()
@@ -276,7 +275,7 @@ impl Separations {
         self.has_debts.notified().await;
     }
 
-    /// The number of unreadable archive files that this node has restored. Earlier rounds lacked them.
+    /// How many archive files this node had set aside as unreadable, and can read again.
     pub(super) fn restored_count(&self) -> usize {
         self.restored_count.load(Ordering::Relaxed)
     }
@@ -310,7 +309,7 @@ impl Separations {
         };
         let saved = self.ledger.lock().clone();
         if !self.lacks_files() {
-            // repeats all rounds: the previous process may have restored archive files without doing so
+            // repeats all rounds: the previous process may have restored an archive file and stopped too soon
             self.ledger.lock().owe_again();
         }
         tokio::join!(tend, self.save(saved, &is_due));
@@ -343,7 +342,7 @@ impl Separations {
         let members = Arc::clone(&self.members.lock());
         let log = self.router.archive().log();
         let has_records = |node: NodeId| log.is_none_or(|log| log.has_caught_up_with(node));
-        // read before the count, so that a file that is restored in between shows in one of the two values
+        // checked before `restored_count`, so that a file restored in between shows in one of the two values
         let lacks_files = self.lacks_files();
         let restored_count = log.map_or(0, |log| log.log().restored_count());
         if self.restored_count.swap(restored_count, Ordering::Relaxed) != restored_count {
@@ -369,7 +368,7 @@ impl Separations {
         }
     }
 
-    /// Turns the absences of a node that is back into debts, or forgets them.
+    /// Compares absences with the returned `node`, and notes a debt for each period in which both were apart.
     async fn compare_with(self: Arc<Self>, node: ClusterNode) {
         let ours = self.testimony().await;
         let answer = self.modules.cluster.call(COMPARE, node.id, &ours).await;

@@ -1,5 +1,5 @@
-//! The part of one node in a round: it lets each of its sessions catch up. That can take several passes. In a
-//! pass, the sessions first get their missed messages, and then corrections of their other data.
+//! Does this node's part of a round, in one or more passes over its sessions. In a pass, sessions first get
+//! their missed messages, and then *corrections* of rosters, block lists, presence and published items.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::archive::period::{Coverage, Period};
 /// left to the next pass. This is an unmeasured default.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Number of archives that are read at a time for one node. This is an unmeasured default.
+/// Maximum number of archives that one pass reads at the same time. This is an unmeasured default.
 const READING_MAX: usize = 16;
 
 /// The progress of this node's sessions in one round.
@@ -30,8 +30,8 @@ pub(super) struct Sweep {
     period: Period,
     /// The round ends the holds that began before this time. Later holds are for another period or round.
     pub(super) begin: Instant,
-    /// The sessions that have yet to catch up. If one of them goes, a further pass is needed, because its
-    /// stream may go on at a node that has ended its pass.
+    /// The sessions that have yet to catch up. If one of them leaves this node, another pass is needed,
+    /// because its stream may continue on a node that has already finished its pass.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
     /// The sessions that have got their corrections, but still lack messages from a disk or an absent node.
@@ -41,7 +41,7 @@ pub(super) struct Sweep {
 /// Whether `session` is the only session of its stream, and so knows all that its client has got.
 fn is_settled(router: &Router, session: &BoundSession) -> bool {
     let sessions = &router.modules.sessions;
-    // `SessionRegistry::of` would show only the latest row of an address
+    // reads the table directly, because `SessionRegistry::of` shows only the latest session of an address
     let rows = router.modules.cluster.tables().sessions.find(session.jid.as_jid().bare_str());
     sessions.local(session.number).is_some()
         && !session.stream.is_handed_over()
@@ -57,8 +57,7 @@ impl Sweep {
         Self { period, begin, due, done: BTreeSet::new(), corrected: BTreeSet::new() }
     }
 
-    /// Begins a pass: writes the missed messages to `sessions`. Returns the sessions whose other data is to
-    /// be corrected.
+    /// Begins a pass: writes the missed messages to `sessions`. Returns those that can now get corrections.
     pub(super) async fn serve(
         &mut self,
         router: &Arc<Router>,
@@ -122,7 +121,7 @@ impl Sweep {
         finished
     }
 
-    /// Ends a pass: corrects the other data of the `finished` sessions. Returns `true` if no pass is left.
+    /// Ends a pass: sends corrections to the `finished` sessions. Returns `false` if another pass is due.
     pub(super) async fn correct(
         &mut self,
         router: &Arc<Router>,
@@ -142,9 +141,9 @@ impl Sweep {
         is_complete
     }
 
-    /// Returns whether the other data of `session` is to be corrected now. A disk may hang for hours, so a
-    /// session that still lacks messages is corrected when its hold has run out. If it lacks only messages of
-    /// absent nodes, its hold ends at once. In both cases the session stays in `due`.
+    /// Returns whether `session` should get its corrections now: usually, when it has all missed messages. If
+    /// a disk hangs, it gets them when its hold has timed out. If it lacks only messages of absent nodes, it
+    /// gets them at once, and its hold ends. In these two cases the session stays in `due`.
     fn finish(&mut self, router: &Router, session: &BoundSession, coverage: Coverage) -> bool {
         let is_ready = match coverage {
             Coverage::Whole => true,
@@ -207,12 +206,12 @@ async fn push_changes(
             && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            // the session table is not used: a stream may have moved to a node that has ended its pass
+            // ignores the session table, because a stream may have moved to a node whose pass is over
             let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
             let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
             let has_settings = lacks(BLOCKING);
-            // A continued session also gets the changes after the period. Until its merge, pushes may have
-            // gone to the stream's other session, which passes on only messages.
+            // A session that continues another one also gets the changes after the period. Before the merge,
+            // pushes may have gone to the stream's other session, which passes on only messages.
             let changed =
                 if lacks(CONTINUED) { period } else { Period { last: u64::MAX, ..period } };
             pushing.spawn(async move {

@@ -1,4 +1,4 @@
-//! Describes a copy of a text in the same terms for all parts of the server that keep texts. No I/O.
+//! Describes a *copy*, one place where a message's text is kept, in the same way for all modules. No I/O.
 
 use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
@@ -17,7 +17,7 @@ use crate::archive::id::{ArchiveId, ID_MICROS_MAX};
 use crate::archive::stanza_id::find_stanza_id;
 use crate::room_events;
 
-/// What decides whether an erasure deletes a copy of a text.
+/// The properties of a copy of a text that decide whether an erasure deletes it.
 #[derive(Debug, Clone)]
 pub struct TextCopy {
     /// The room, for a message to all its occupants. Otherwise the account that the copy is kept for.
@@ -37,15 +37,15 @@ pub struct TextCopy {
     pub(super) dedup_id: Option<DedupId>,
     /// The time of the message, in microseconds since 1970.
     pub(super) micros: Option<u64>,
-    /// Used if `micros` is `None`: since when the copy has been kept, by this node's clock. With 0, the copy
+    /// When this node began to keep the copy, by its own clock. Used if `micros` is `None`. With 0, the copy
     /// counts as older than every erasure.
     pub(super) kept_micros: u64,
     pub(super) has_text: bool,
 }
 
 impl TextCopy {
-    /// A text from the chat of the account `owner` with `party`. If `party` is `None`, a text from the room
-    /// `owner`.
+    /// Describes a text without its stanza, from the chat of the account `owner` with `party`. If `party` is
+    /// `None`, `owner` is the room that the text is from.
     pub fn of_text(owner: &str, party: Option<&str>, archive_id: Option<&str>) -> Self {
         let copy = Self {
             owner: owner.into(),
@@ -70,7 +70,7 @@ impl TextCopy {
         Self::unwrapped(account, Stanza::parse_to_inspect(stanza).ok()?)
     }
 
-    /// A message that is kept for `account`, or a message of a room to all its occupants.
+    /// Describes a message that is kept for `account`, or a room's message to all its occupants.
     pub fn of_message(account: &str, message: Stanza) -> Option<Self> {
         // no element trees are built, because an erasure looks at every message of a mailbox or a queue
         let copy =
@@ -102,7 +102,7 @@ impl TextCopy {
         let wrapped = children.iter().find_map(|wrapper| {
             Some((wrapper, wrapper.find("forwarded", FORWARD)?.find("message", CLIENT)?))
         });
-        // only the server's wrappers are opened: what a sender forwards is part of the sender's own message
+        // unwraps only what the server has wrapped: what a user forwards is part of that user's own message
         let is_of_server = !children.iter().any(|child| child.is("body", CLIENT))
             && find_stanza_id(&children, account).and_then(|id| id.attribute("id")).is_none();
         let is_of_account = stanza.from.as_ref().is_none_or(|from| from.as_str() == account);
@@ -168,21 +168,21 @@ impl TextCopy {
         Self { reader: self.is_of_room.then(|| account.into()), ..self }
     }
 
-    /// Sets the time of a message whose archive id has none, in microseconds since 1970.
+    /// Sets the message's time, in microseconds since 1970, if it cannot be read from the archive id.
     #[must_use]
     pub fn sent_at(self, micros: u64) -> Self {
         Self { micros: self.micros.or(Some(micros)), ..self }
     }
 
-    /// Sets since when the copy has been kept, in microseconds of this node's clock. This matters if the
-    /// message has no time: an erasure that arrived earlier then deletes the copy only if their ids match.
+    /// Sets when this node began to keep the copy, in microseconds. If the message's own time is unknown, an
+    /// erasure that arrived before then deletes the copy only if their ids match.
     #[must_use]
     pub fn kept_since(self, kept_micros: u64) -> Self {
         Self { kept_micros, ..self }
     }
 
-    /// Whether the copy might show anything that a user has written. A tombstone, a retraction without text
-    /// and a notice of the server do not.
+    /// Whether the copy might contain text that a user has written. That is false of a deleted message's
+    /// placeholder, a retraction without text, and a notice from the server.
     pub fn has_text(&self) -> bool {
         self.has_text
     }

@@ -11,10 +11,10 @@ use super::copy::TextCopy;
 use super::message::{ErasedMessage, add_versions};
 use crate::archive::chat_retraction::{Retraction, RetractionSearch};
 
-/// What an erasure takes in memory besides its encoded fields. An estimate.
+/// Estimated memory that an erasure takes besides its encoded fields.
 const OVERHEAD_BYTES: usize = 256;
 
-/// The event that texts of an account or a room are deleted. Part of the protocol between nodes.
+/// An order to delete certain texts of an account or a room. Part of the protocol between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
     /// The account or room. The other party of a chat has copies of its own, and needs its own erasure.
@@ -30,7 +30,7 @@ pub struct Erasure {
 /// Which texts an [`Erasure`] deletes. Part of the protocol between nodes: append new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
-    /// A message with its corrections. The archive or room that has found it has replaced it by a tombstone.
+    /// One message and its corrections. The archive or room has already replaced it by a placeholder.
     Message(ErasedMessage),
     /// The chat message to which a retraction refers, if no archive has found that message.
     Retracted(Retraction),
@@ -47,7 +47,7 @@ pub enum Scope {
         /// Only the messages with this address.
         with: Option<BareJid>,
     },
-    /// An account is removed, or a room is destroyed. Its archive and its mailbox go with its rows.
+    /// All texts of a removed account or destroyed room. Its archive and mailbox are deleted with its rows.
     Owner,
 }
 
@@ -85,8 +85,8 @@ impl Heard {
                     && micros < *before_micros
                     && is_with(copy, with)
             }),
-            // A chat's copy without a time is kept, because it might belong to a new account of the same
-            // name: the end of the old account can be announced more than once.
+            // Keeps a chat message whose time is unknown. An account's removal can be announced more than
+            // once, so the message might belong to a new account of the same name.
             Scope::Owner => each(&|copy| copy.is_of_room || copy.micros.is_some()),
         }
     }
@@ -118,7 +118,7 @@ impl Heard {
 }
 
 impl ErasureSet {
-    /// Erasures that have arrived at this time of this node's clock, in microseconds since 1970.
+    /// Builds a set of erasures that arrived at `micros` since 1970, by this node's clock.
     pub fn heard_at(erasures: impl IntoIterator<Item = Erasure>, micros: u64) -> Self {
         let mut set = Self::default();
         for erasure in erasures {
@@ -128,7 +128,7 @@ impl ErasureSet {
         set
     }
 
-    /// Builds the set for erasures that this node learns of late. Each counts as arrived when it was raised.
+    /// Builds a set of erasures that reached this node late. Each gets its `until_micros` as arrival time.
     pub(super) fn heard_late(erasures: Vec<Erasure>) -> Self {
         let mut set = Self::default();
         for erasure in erasures {
@@ -166,7 +166,7 @@ impl ErasureSet {
         self.0.values().flatten().map(|heard| &heard.erasure)
     }
 
-    /// The accounts and rooms whose texts are deleted, each once.
+    /// The accounts and rooms whose texts are deleted, without duplicates.
     pub fn owners(&self) -> impl Iterator<Item = &BareJid> {
         self.0.values().filter_map(|heard| Some(&heard.first()?.erasure.owner))
     }
@@ -176,8 +176,8 @@ impl ErasureSet {
         self.0.contains_key(owner)
     }
 
-    /// A quick test that needs no parsing, unlike [`Self::select`]. Returns `false` if the XML or JSON
-    /// `bytes` are certainly not a deleted copy of a text of `owner`.
+    /// A quick test without parsing. Returns `false` if [`Self::select`] would certainly not delete the text
+    /// of `owner` in the XML or JSON `bytes`.
     pub fn may_select(&self, owner: &str, bytes: &[u8]) -> bool {
         let may = |heard: &Arc<Heard>| match &heard.erasure.scope {
             Scope::Message(message) => message.may_be_in(bytes),
@@ -186,8 +186,8 @@ impl ErasureSet {
         self.0.get(owner).is_some_and(|heard| heard.iter().any(may))
     }
 
-    /// Describes `message`, from the mailbox of `account`, as far as [`Self::select`] needs it. The erasure
-    /// of one message looks at the whole mailbox, so the children of unrelated messages are not parsed.
+    /// Describes `message`, from the mailbox of `account`, for [`Self::select`]. To save time, parses the
+    /// message's children only if an erasure needs them: each erasure scans the whole mailbox.
     pub(super) fn describe(&self, account: &str, message: Stanza) -> Option<TextCopy> {
         let needs_children = |erasure: &Erasure| match &erasure.scope {
             Scope::Message(erased) => erased.needs_children_of(&message),
@@ -234,7 +234,7 @@ impl ErasureSet {
         self.is_cleared(copy) || heard.any(|heard| heard.select(&[copy]) == [true])
     }
 
-    /// Whether `copy` is of a room, and the account for which it is kept has cleared that conversation.
+    /// Whether `copy` is a room's message, kept for an account that has cleared its chat with that room.
     fn is_cleared(&self, copy: &TextCopy) -> bool {
         let mut heard = copy.reader.iter().filter_map(|reader| self.0.get(reader)).flatten();
         heard.any(|heard| match &heard.erasure.scope {

@@ -19,7 +19,7 @@ pub struct Author {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Occupant {
     nickname: String,
-    /// The id of XEP-0421, which stays when the nickname changes.
+    /// The occupant id (XEP-0421), which stays the same when the nickname changes.
     id: Option<String>,
 }
 

@@ -42,10 +42,9 @@ impl ErasureListener for Mailboxes {
 }
 
 impl Erasures {
-    /// To be called when the messages `stored` have entered the mailbox of `account`. For each retraction
-    /// among them, removes the retracted message from the mailbox. This also finds a message that a session
-    /// has given back long after its retraction. Also removes events of rooms whose messages were erased
-    /// while the events were on their way.
+    /// Call this when the messages `stored` have entered the mailbox of `account`. For each retraction among
+    /// them, removes the retracted message from the mailbox, even if a session has put it there long after
+    /// the retraction. Also removes a room's event if its message was erased while the event was in transit.
     pub(crate) fn note_stored<'a>(
         &self,
         account: &BareJid,
@@ -76,20 +75,20 @@ impl Erasures {
                 warn!(account = %owner, %error, "cannot remove a retracted offline message");
             }
         };
-        // if the queue is full, the recipient gets the message and then its retraction
+        // if the account queue is full, nothing is removed: the recipient gets the message and its retraction
         let _ = self.router.account_queues.push(account.as_str(), job);
     }
 }
 
-/// Describes the message in a room's event. The message might be newer than the recent erasures, so without a
-/// time it matches only by its ids.
+/// Describes the message inside a room's event. If the message's time is unknown, it might be newer than the
+/// recent erasures, so it is marked to match only by its ids.
 fn late_event(account: &BareJid, stanza: Bytes) -> Option<TextCopy> {
     let copy = TextCopy::of_delivery(account.as_str(), stanza)?;
     copy.is_of_room.then(|| copy.kept_since(u64::MAX))
 }
 
-/// Applies `scopes` to all messages in the mailbox, whatever their time. An event of a room counts as a
-/// message from the room's address.
+/// Deletes the messages that `scopes` select from the mailbox of `account`, whatever their time. A room's
+/// event counts as a message from the room's address.
 async fn erase_own(
     router: &Router,
     account: &BareJid,

@@ -14,7 +14,7 @@ const SEARCHED_IDS_MAX: usize = 16;
 /// A deleted message. Part of the protocol between nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedMessage {
-    /// The stanza ids of its versions. In a chat, they may be those of the other party's archive.
+    /// The stanza ids of the original and its corrections. In a chat, either party's archive may set them.
     archive_ids: Vec<String>,
     author: Author,
     /// The ids by which a correction can refer to the message.
@@ -31,7 +31,7 @@ impl ErasedMessage {
         Self { archive_ids: Vec::new(), author, names, text_hash }
     }
 
-    /// Describes the room message that `retraction` refers to by the stanza id `id`, with the same author.
+    /// Describes the room message with the stanza id `id`, assuming that the sender of `retraction` wrote it.
     pub fn named_by(retraction: &Stanza, id: String) -> Self {
         Self { archive_ids: vec![id], author: Self::of(retraction, true).author, ..Self::default() }
     }
@@ -43,7 +43,7 @@ impl ErasedMessage {
         self
     }
 
-    /// Replaces the ids by which a correction can refer to the message. For a caller that knows all versions.
+    /// Replaces the ids by which a correction can refer to the message, if the caller knows all of them.
     #[must_use]
     pub fn with_names(self, names: Vec<String>) -> Self {
         Self { names, ..self }
@@ -60,8 +60,8 @@ impl ErasedMessage {
             && copy.facts.as_ref().map(|it| it.text_hash) == Some(self.text_hash)
     }
 
-    /// Returns `false` if the copy in `bytes` is certainly not this message, so [`Self::select`] can skip it.
-    /// This parses nothing. It rules out only messages of rooms, because all their copies have the stanza id.
+    /// Returns `false` if the copy in `bytes` is certainly not this message, without parsing it. Only
+    /// groupchat messages can be ruled out, because only their copies always contain the stanza id.
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
         self.may_be_named_in(bytes) || memmem::find(bytes, b"groupchat").is_none()
     }
@@ -143,9 +143,9 @@ impl ErasedMessage {
         is_unchecked && copy.facts.as_ref().is_some_and(|it| !it.author.matches(&self.author))
     }
 
-    /// Whether a copy without an archive id looks like the message. For a bare text, only the sender is
-    /// compared. For a stanza, author and text must match, and so must one of its ids. A stanza that has no
-    /// ids, not even a deduplication id, matches by author and text alone.
+    /// Whether a copy without an archive id looks like this message. If the copy is only a text, only the
+    /// sender must match. If it is a stanza, the author, the text and one of its ids must match; or only
+    /// author and text, if it has no id at all, not even a deduplication id.
     fn may_be(&self, copy: &TextCopy) -> bool {
         copy.archive_id.is_none()
             && copy.facts.as_ref().map_or(

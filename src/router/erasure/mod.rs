@@ -1,12 +1,12 @@
-//! Deletes all copies of a deleted text. Each way of deleting raises an [`Erasure`], and each part of the
-//! server that keeps texts is an [`ErasureListener`].
+//! Deletes all copies of a deleted text. Code that deletes messages *raises* (announces) an [`Erasure`], and
+//! each module that keeps texts is an [`ErasureListener`].
 //!
-//! 1. The home node of the account or room calls [`ErasureListener::at_home`] for what is stored.
-//! 2. All nodes call [`ErasureListener::on_each_node`] for what waits to be sent. A part describes each of
-//!    its texts as a [`TextCopy`], and [`ErasureSet::select`] says which ones are deleted.
-//! 3. Each node remembers the event for some minutes ([`Erasures::recent`]). A part checks the copies
-//!    that reach it late, from another part or node, against these.
-//! 4. A node that becomes a member again is told these recent events. After a standstill, a part waits for
+//! 1. The home node of the account or room calls [`ErasureListener::at_home`] for stored texts.
+//! 2. All nodes call [`ErasureListener::on_each_node`] for texts that wait to be sent. A listener describes
+//!    each text as a [`TextCopy`], and [`ErasureSet::select`] says which ones are deleted.
+//! 3. Each node remembers the erasure for some minutes ([`Erasures::recent`]), so that a listener can check
+//!    the copies that reach it later, from another module or node.
+//! 4. A node that rejoins the cluster is sent the recent erasures. After a standstill, a listener waits for
 //!    [`Erasures::settled`] before it sends a text.
 //!
 //! Search, the list of conversations and exports keep no text: they read archives and mailboxes.
@@ -51,8 +51,8 @@ use self::recent::RecentErasures;
 use crate::RouterRef;
 use crate::archive::chat_retraction::Retraction;
 
-/// Calls [`ErasureListener::on_each_node`]. The listeners keep running after the deadline, which is shorter
-/// than that of account commands.
+/// Asks a node to call [`ErasureListener::on_each_node`]. The deadline is shorter than that of commands that
+/// change an account. The listeners keep running after it.
 const ERASE: Service<(Vec<Erasure>, Telling), Result<(), ChangeError>> =
     Service::new(240, "erasure of texts", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(8))
@@ -127,14 +127,14 @@ impl Erasures {
         });
     }
 
-    /// Sends a node that has just become a member the erasures that it may have missed.
+    /// Sends the recent erasures to a node that has just joined, because it may have missed them.
     pub(crate) fn tell_joined_node(&self, node: NodeId) {
         let mut erasures = self.recent.lock().first_hand();
         if erasures.is_empty() {
             return;
         }
-        // Only erasures of single messages are applied to mailboxes late. Wider ones could delete too much:
-        // if a room has no archive, nothing shows which of its texts in a mailbox are newer than the erasure.
+        // A late erasure is applied to mailboxes only if it is for a single message. A wider one could delete
+        // too much: if a room has no archive, nothing shows which of its messages are newer than the erasure.
         for erasure in erasures.iter_mut().filter(|it| !matches!(it.scope, Scope::Message(_))) {
             erasure.readers.clear();
         }
@@ -159,7 +159,7 @@ impl Erasures {
         self.listeners.write().push(listener);
     }
 
-    /// Builds the erasure of all texts that `owner` has so far in `scope`.
+    /// Builds an erasure for the texts of `owner` that `scope` selects, up to the present time.
     pub fn of(&self, owner: &BareJid, scope: Scope) -> Erasure {
         // the newest archive id can be in the future, if it comes from a node whose clock is ahead
         let newest = self.router.archive().log().map_or(0, |log| log.last_micros());
@@ -167,11 +167,11 @@ impl Erasures {
         Erasure { owner: owner.clone(), scope, until_micros, readers: Vec::new() }
     }
 
-    /// Deletes what `owner`, an account or a room, has so far in `scope`. For an account, this must be
-    /// called at its home node. Returns the sum of [`ErasureListener::at_home`].
+    /// Deletes on all nodes the texts of `owner`, an account or a room, that `scope` selects. For an account,
+    /// call this at its home node. If `scope` is an archive, returns the number of deleted messages.
     ///
     /// # Errors
-    /// If a listener has failed, or a member has not answered. The call can be repeated.
+    /// If a listener has failed, or a node has not answered. The call can be repeated.
     pub async fn raise(&self, owner: &BareJid, scope: Scope) -> Result<usize, ChangeError> {
         self.raise_all(vec![self.of(owner, scope)]).await
     }
@@ -193,8 +193,8 @@ impl Erasures {
         }
         while !erasures.is_empty() {
             let has_lost_node = self.tell_nodes(&erasures).await;
-            // Sessions, wake-ups and outboxes that come from a lost node are checked against the recent
-            // erasures. But its mailboxes now have other home nodes, which must be told again.
+            // If a node was lost, repeats the erasures that affect mailboxes, because its mailboxes now have
+            // other home nodes. Its sessions, wake-ups and outboxes are checked against the recent erasures.
             erasures.retain(|erasure| has_lost_node == Ok(true) && !erasure.readers.is_empty());
             result = result.and(has_lost_node.map(drop));
         }
@@ -232,7 +232,7 @@ impl Erasures {
         }
     }
 
-    /// Raises an erasure for a caller that cannot wait, and keeps `receipt` until that is done.
+    /// Raises an erasure in the background, and keeps `receipt` until that is done.
     pub fn raise_later(self: &Arc<Self>, erasure: Erasure, receipt: Transit) {
         let (this, owner) = (Arc::clone(self), erasure.owner.clone());
         let queue = format!("erasures {owner}");
@@ -245,8 +245,8 @@ impl Erasures {
         }
     }
 
-    /// For a message that passes no archive: if it is a retraction, raises its erasure for `party`, which is
-    /// the message's sender or recipient.
+    /// If the unarchived `message` is a retraction, erases the retracted message for `party`, which is the
+    /// sender or the recipient.
     pub(crate) fn note_unarchived(self: &Arc<Self>, message: &Stanza, party: Option<&Jid>) {
         let Some(account) = party.filter(|_| Retraction::may_be_in(message)).map(Jid::bare) else {
             return;
@@ -256,8 +256,8 @@ impl Erasures {
         }
     }
 
-    /// Calls this node's listeners for accounts that have ended at these times, in milliseconds since 1970.
-    /// No other node is called, because each node learns of ended accounts itself. Guests are skipped.
+    /// Erases this node's texts of removed accounts. `ended` has the times of removal, in milliseconds since
+    /// 1970. No other node is called, because each node learns of the removals itself. Guests are skipped.
     pub(crate) async fn hear_of_ended(
         &self,
         ended: &BTreeMap<BareJid, u64>,

@@ -1,4 +1,4 @@
-//! Takes erased texts out of previews, for the parts that wake devices.
+//! Removes erased texts from the message previews that push notifications carry.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -10,7 +10,7 @@ use super::{ErasureSet, Erasures, TextCopy};
 use crate::preview::Preview;
 
 impl ErasureSet {
-    /// Removes the text of a preview for `account` if it is erased. The preview must predate these erasures.
+    /// Clears the text of `preview` if it is erased. The preview must be older than these erasures.
     pub fn erase_preview(&self, account: &BareJid, preview: &mut Arc<Preview>) {
         self.erase_kept_since(account, preview, 0);
     }

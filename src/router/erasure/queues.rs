@@ -19,9 +19,8 @@ use tokio::time::sleep_until;
 use super::{ErasureFuture, ErasureListener, ErasureSet, Erasures, TextCopy};
 use crate::{Router, RouterRef};
 
-/// After a search of all sessions, the next search waits for this multiple of its duration. That limits the
-/// load, because any occupant of a room can cause a search. Erasures that arrive meanwhile share the next
-/// one.
+/// The pause between two searches of all sessions, as a multiple of the last search's duration. It limits the
+/// load, because any occupant of a room can cause a search. Erasures that arrive meanwhile share a search.
 const PAUSE_FACTOR: u32 = 4;
 
 /// Upper limit of that pause, so that the node that has raised an erasure gets its answer in time.
@@ -76,7 +75,7 @@ impl ErasureListener for SessionQueues {
 }
 
 impl Erasures {
-    /// To be called when `session` has got the queue of a predecessor, or of a lost node's session.
+    /// Applies the recent erasures to the queue that `session` has got by a handover or an adoption.
     pub(crate) fn check_inherited_queue(&self, session: &BoundSession) {
         if let Some(recent) = self.recent() {
             erase(&self.router, session, &recent);
@@ -92,7 +91,7 @@ fn erase(router: &Router, session: &BoundSession, erasures: &ErasureSet) {
         let from = written_attribute(stanza, b" from='").split(|byte| *byte == b'/').next();
         match from.and_then(|from| str::from_utf8(from).ok()).unwrap_or_default() {
             _ if is_of_owner => true,
-            // the account's archive and its list of conversations also have messages of rooms
+            // a result from the account's own archive or list of conversations can wrap a room's message
             from if from.is_empty() || from == account => {
                 memchr::memmem::find(stanza, b"groupchat").is_some()
             }
@@ -110,7 +109,7 @@ fn erase(router: &Router, session: &BoundSession, erasures: &ErasureSet) {
     };
     let copies = Vec::from_iter(messages.iter().map(describe));
     let selected = erasures.select(&copies).into_iter().zip(&copies);
-    // messages without text, such as retractions, stay: the device might already have the erased text
+    // keeps messages without text, such as retractions: the device might already show the erased text
     let selected =
         selected.map(|(is_selected, copy)| is_selected && copy.iter().any(TextCopy::has_text));
     let erased = messages.iter().zip(selected).filter(|(_, is_selected)| *is_selected);

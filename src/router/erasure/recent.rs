@@ -1,4 +1,4 @@
-//! The erasures that this node has heard of lately, for copies that were on their way at that time.
+//! Remembers recent erasures, to apply them to copies that were in transit when the erasure arrived.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use super::event::{Erasure, ErasureSet};
 
-/// How long an erasure is remembered. This is longer than an adoption of sessions, and longer than the
-/// longest pause before a room wakes absent members.
+/// How long an erasure is remembered. This is longer than an adoption of sessions, and longer than a room
+/// delays the push notifications for its members who are offline.
 const AGE_MAX: Duration = Duration::from_secs(180);
 
-/// Above this size, the oldest are forgotten early. Unmeasured default: several thousand erasures.
+/// Above this size, the oldest erasures are forgotten early. Unmeasured default: several thousand erasures.
 const BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct RecentErasures {
 struct Hearing {
     at: Instant,
     erasures: Arc<ErasureSet>,
-    /// Whether this node was told when they were raised.
+    /// Whether these erasures reached this node at once, and not late, when it joined the cluster.
     is_first_hand: bool,
 }
 

@@ -1,13 +1,12 @@
-//! Decides whether a sender is allowed to reach a person. All code that brings a stanza, or a sign of one, to
-//! an account asks [`Modules::may_reach`]. The rules come from the extensions: blocks, mutes, the rules for
-//! strangers and the quota of archives.
+//! Decides whether a sender is allowed to reach a person. All code that delivers a stanza to an account, or
+//! shows or announces one, asks [`Modules::may_reach`]. The rules come from the extensions: blocks, mutes,
+//! the rules for strangers and the quota of archives.
 //!
-//! Each rule matches on [`Way`] without a wildcard, so a new way does not compile until every rule says
-//! what holds on it. `tests/operator/reach` tries all rules against all ways.
+//! Each rule matches on [`Way`] without a wildcard, so a new variant does not compile until every rule
+//! handles it. `tests/operator/reach` tests all rules against all variants.
 //!
-//! Two other checks run earlier, where a stanza enters the cluster, because they have to wait or to know the
-//! caller. They are the filter (`filtering`) and the limits of API tokens
-//! (`feature_base/operator/submission.rs`).
+//! Two other checks run earlier, where a stanza enters the cluster: the filter (`filtering`), which has to
+//! wait, and the limits of API tokens (`feature_base/operator/submission.rs`), which need to know the caller.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -37,7 +36,7 @@ pub enum Way<'a> {
     FromAccount(&'a Stanza),
     /// Another server or a component sends a stanza.
     FromOutside(&'a Stanza),
-    /// An API token makes one of its rooms write to an address outside the token's domains.
+    /// An API client makes a room send a message to an address outside the domains of the client's token.
     FromApplication {
         /// The room's message.
         stanza: &'a Stanza,
@@ -60,7 +59,7 @@ pub enum Way<'a> {
         message: &'a Bytes,
     },
     /// An account is shown what `sender` has said or done, although no stanza of `sender` is routed: in a
-    /// page of its archive, a search, its list of conversations, or an event of a node.
+    /// page of its archive, a search, its list of conversations, or a pubsub event.
     Shown {
         /// The account that reads.
         account: &'a BareJid,
@@ -94,7 +93,7 @@ pub enum Occasion {
     Chat,
     /// A message or a call to all occupants of a room.
     Room,
-    /// A call to the account alone, or its end.
+    /// A one-to-one call, or the end of such a call.
     Call,
 }
 
@@ -134,7 +133,7 @@ impl fmt::Debug for ReachRules {
 }
 
 impl Modules {
-    /// Whether a sender may reach a person on this way: the first objection of a rule, if there is one.
+    /// Asks each rule whether the sender may reach the person. Returns the first objection, if there is one.
     pub fn may_reach(&self, way: Way<'_>) -> HookVerdict {
         for rule in self.reach_rules.0.get().into_iter().flatten() {
             match rule.judge(self, way) {
@@ -167,7 +166,7 @@ impl HookVerdict {
     /// Like [`Self::is_pass`], for a caller that can pass an error on.
     ///
     /// # Errors
-    /// That of [`Self::Reject`].
+    /// The stanza error in [`Self::Reject`].
     pub fn allows(self) -> Result<bool, StanzaError> {
         match self {
             Self::Pass => Ok(true),
@@ -177,8 +176,8 @@ impl HookVerdict {
     }
 }
 
-/// Returns the empty subject that an occupant gets in place of a withheld one, because a client has entered a
-/// room only when a subject has arrived (XEP-0045 §7.2.15). `None` if `withheld` sets no subject.
+/// If the blocked message `withheld` sets a room's subject, returns an empty subject to send instead. A
+/// client needs a subject to know that it has finished joining the room (XEP-0045 §7.2.15).
 pub fn empty_subject_for(withheld: &Stanza) -> Option<Stanza> {
     let author = withheld.from.as_ref().filter(|from| from.resource().is_some())?;
     let kind = Kind::Message(MessageType::Groupchat);
@@ -200,8 +199,8 @@ pub fn inviter(stanza: &Stanza) -> Option<Jid> {
     Jid::parse(request.attribute("from")?).ok()
 }
 
-/// The occupant whose stanza a room of any server has wrapped, in an event for subscribers or in a result
-/// from its archive (XEP-0313).
+/// If `stanza` is a room's event for subscribers or a result from its archive (XEP-0313), returns the
+/// occupant who sent the wrapped stanza. The room can be on any server.
 pub fn relayed_occupant(stanza: &Stanza) -> Option<Jid> {
     let room = stanza.from.as_ref().filter(|_| matches!(stanza.kind, Kind::Message(_)))?;
     fn wrapped(child: &Element) -> Option<&Element> {

@@ -1,4 +1,4 @@
-//! The interface of the filter, which decides about a message where it enters the cluster.
+//! The interface of the filter, which allows, replaces or refuses a message where it enters the cluster.
 
 use std::pin::Pin;
 
@@ -14,7 +14,7 @@ pub trait MessageFilter: Send + Sync {
     /// Returns the pending decision about a message, or `None` if it needs none. Its `from` must be set.
     fn decision(&self, message: &Stanza, origin: MessageOrigin) -> Option<Decision>;
 
-    /// Notes that a message is refused because too many wait for decisions.
+    /// Notes that a message was refused because too many messages are waiting for decisions.
     fn note_overflow(&self);
 }
 
@@ -75,7 +75,7 @@ impl Verdict {
 }
 
 impl Refusal {
-    /// The error for the sender of `message`, if it gets one.
+    /// Returns the error stanza for the sender of `message`, or `None` if the sender is not told.
     pub fn answer(&self, message: &Stanza) -> Option<Stanza> {
         // a room's message gets no error, because the room would then remove the occupant
         let is_of_room = message.kind == Kind::Message(MessageType::Groupchat)

@@ -1,8 +1,8 @@
 //! Lets a message wait for the decision of the filter, where it enters the cluster. Its sender's later
 //! stanzas wait behind it.
 //!
-//! A client's stream keeps its own [`queue::DecisionQueue`]. The stream of another server or a component
-//! has many senders, which must not wait for each other, so each has a queue and a task here.
+//! A client's stream keeps its own [`queue::DecisionQueue`]. The stream of another server or a component has
+//! many senders, which must not wait for each other, so this module has a queue and a task for each sender.
 
 pub mod decision;
 pub mod queue;
@@ -94,7 +94,7 @@ impl Filtering {
         filter.decision(stanza, origin)
     }
 
-    /// Decides about a stanza of the API or an operator. Returns the stanza that goes on.
+    /// Asks the filter about a stanza from the API or an operator. Returns the stanza to route.
     ///
     /// # Errors
     /// The reason, if the stanza is refused.
@@ -224,7 +224,7 @@ impl fmt::Debug for Filtering {
     }
 }
 
-/// Sends the error for a refused message of another server or a component, if it gets one.
+/// Sends the sender of a refused message its error, if one is due. For other servers and components.
 pub fn answer_refused(router: &Router, message: &Stanza, refusal: &Refusal) {
     if let Some(answer) = refusal.answer(message) {
         router.route_with(answer, RouteContext::default());

@@ -1,8 +1,8 @@
-//! Ends what other accounts have granted to a removed account: subscriptions, requests and approvals in
-//! advance. The removed account stays in their rosters.
+//! Cancels the subscriptions, pending requests and pre-approvals that other accounts have with a removed
+//! account. The removed account stays in their rosters.
 //!
-//! The removal itself notifies the contacts in the account's roster, also on other servers. This
-//! listener finds the accounts that such a stanza does not reach, or that are not in that roster.
+//! The removal itself sends such cancellations to the contacts in the removed account's roster, also on other
+//! servers. This listener handles the local accounts that they do not reach, or that are not in that roster.
 
 use std::sync::Arc;
 
@@ -64,8 +64,8 @@ impl AccountEndListener for ContactsListener {
 }
 
 impl ContactsListener {
-    /// Handles the stanzas that `contact` would have sent to end all subscriptions with `account`.
-    /// They change nothing if the removal's own stanzas came first.
+    /// Ends all subscriptions between `account` and the removed `contact`, as if `contact` had sent
+    /// `unsubscribe` and `unsubscribed`. Changes nothing if the removal has already delivered these stanzas.
     async fn end_subscriptions(
         &self,
         router: &dyn RouterHandle,
@@ -103,7 +103,7 @@ impl ContactsListener {
     }
 }
 
-/// The ended accounts with which `account` has a subscription, a request or an approval.
+/// The removed accounts with which `account` has a subscription, a pending request or a pre-approval.
 fn ended_contacts(
     modules: &Modules,
     ended: &EndedAccounts,

@@ -16,8 +16,8 @@ pub fn empty_presence(kind: PresenceType, from: Jid, to: Option<Jid>) -> Stanza 
     Stanza::new(Kind::Presence(kind), Some(from), to, Bytes::new())
 }
 
-/// The priority of a presence stanza (RFC 6121 §4.7.2.3), or 0 if it is missing or not a number from -128 to
-/// 127. Only a node of an earlier version passes an invalid priority on ([`Stanza::receive`]).
+/// The priority of a presence stanza (RFC 6121 §4.7.2.3), or 0 if it is missing or not from -128 to 127.
+/// [`Stanza::receive`] checks it, so an invalid priority can only come from a node of an earlier version.
 pub fn priority(stanza: &Stanza) -> i8 {
     let children = stanza.elements().unwrap_or_default();
     let priority = children.iter().find(|child| child.is("priority", CLIENT));
@@ -58,8 +58,8 @@ pub fn end_subscriptions(modules: &Modules, account: &BareJid, contact: &Contact
 }
 
 /// If a change ends the subscription of a contact, returns effects that send it unavailable presence from
-/// each available session of the account. Call this before the change is stored. Otherwise the list could
-/// include a session that began after the subscription had ended, and reveal that session to the contact.
+/// each available session of the account. Call this before the change is stored, or the effects could reveal
+/// a session that began after the subscription had ended.
 pub fn unavailable_presence(
     modules: &Modules,
     account: &BareJid,
@@ -71,7 +71,7 @@ pub fn unavailable_presence(
     farewells(modules, account, before.jid.as_jid(), Effect::RouteUnlessBlocked)
 }
 
-/// Like [`unavailable_presence`], for an address that the change blocks.
+/// Like [`unavailable_presence`], when the account blocks an address.
 pub fn unavailable_presence_at_block(
     modules: &Modules,
     account: &BareJid,

@@ -1,6 +1,6 @@
-//! Helpers that let roster sets and subscription stanzas be repeated safely after the loss of a home node. A
-//! change is stored with notes: a mark that its request was handled (`accounts/handled_requests`), and a row
-//! that stays until the change is announced (`accounts/unfinished_changes`).
+//! Lets roster sets and subscription stanzas be repeated safely after the loss of a home node. Two extra rows
+//! are stored with a change: a *mark* that its request was handled (`accounts/handled_requests`), and a
+//! record that stays until clients and the contact are told of the change (`accounts/unfinished_changes`).
 
 use jabiru_accounts::handled_requests::{Author, ContactRequest, RequestId};
 use jabiru_accounts::subscription::SubscriptionState;
@@ -13,8 +13,8 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::extension::Modules;
 use crate::request_identity::current_id;
 
-/// Looks up the mark of the request that this job of an account queue handles. `parties` are the account and
-/// its contact. An account that is being removed keeps no marks.
+/// Looks up whether the request that the account queue is running has been handled before. `parties` are the
+/// account and its contact. An account that is being removed keeps no marks.
 pub(super) fn look_up_request(
     modules: &Modules,
     parties: (&BareJid, &BareJid),
@@ -25,7 +25,7 @@ pub(super) fn look_up_request(
     ContactRequest::look_up(&modules.durable, parties, author, id)
 }
 
-/// The rows that are written with a change of a contact.
+/// Returns the extra rows to store with a change of a contact: the `unfinished` record and the `mark`.
 pub(super) fn notes(
     unfinished: Option<&UnfinishedChange>,
     mark: Option<DurableChange>,

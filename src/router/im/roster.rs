@@ -81,7 +81,7 @@ impl Extension for Roster {
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx.modules, &account, &query).await,
                 _ => {
-                    // waits a limited time for rows from the other side of a split; later rows are pushed
+                    // waits briefly for roster rows from the other side of a split; later ones cause pushes
                     cx.modules.offline.wait_for_sync().await;
                     get(cx.modules, &account, query.attribute("ver"))
                 }
@@ -142,7 +142,7 @@ impl Roster {
         check_text_bytes(modules, account, &before, &after)?;
         let unfinished = unfinished_push(modules, account, (&before, &after), 1);
         let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
-        // a set that changes nothing is not marked as handled: some clients set all items at each login
+        // stores no mark for a set that changes nothing, because some clients set all items at each login
         let mark = request.row(account, true).filter(|_| stated.item || after != before);
         let notes = notes(unfinished.as_ref(), mark);
         modules.contacts.save(account, &before, &after, stated, notes).await?;
@@ -177,7 +177,7 @@ fn answer_again(
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 
-/// The item of a roster set, which must have exactly one, and its contact (§2.1.5).
+/// Returns the contact and the `<item/>` of a roster set, which must have exactly one item (§2.1.5).
 pub(super) fn only_item(query: &Element) -> Result<(BareJid, &Element), StanzaError> {
     let mut items = query.elements();
     let (Some(item), None) = (items.next(), items.next()) else {
@@ -256,8 +256,8 @@ fn own_additions(
     if wanted.name == shared.name {
         wanted.name.clear();
     }
-    // a contact whose subscription does not come from the group stays in the roster when the
-    // account leaves the group
+    // stores an item even without additions if the contact has a subscription of its own, so that the contact
+    // stays in the roster when the account leaves the group
     let is_own =
         wanted != RosterItem::default() || before.subscription != ContactSubscription::default();
     is_own.then_some(wanted)
@@ -332,9 +332,9 @@ pub(super) async fn store_removal(
     Ok((confirmation, effects))
 }
 
-/// Builds the record of an unfinished change whose only effect is a roster push. Returns `None` if no push is
-/// due. `asking_count` is the number of sessions that asked for the change. If the account has no others, no
-/// record is needed: after the loss of a node, these sessions repeat the request or log in again.
+/// Builds the record from which the next home node sends the roster push, if this node is lost first. Returns
+/// `None` if no push is due, or if the account has only the `asking_count` sessions that asked for the
+/// change: after the loss of a node, these sessions repeat the request or log in again.
 pub(super) fn unfinished_push(
     modules: &Modules,
     account: &BareJid,
@@ -351,8 +351,8 @@ pub(super) fn unfinished_push(
 }
 
 /// Answers a repeated removal whose contact is already deleted, although the request is not marked as
-/// handled. A lost node might have stored the removal without the mark, for lack of budget, and not announced
-/// it. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
+/// handled. A lost node might have stored the removal without the mark, for lack of storage quota, and told
+/// no one. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
 async fn finish_removal(
     modules: &Modules,
     account: &BareJid,
@@ -363,7 +363,7 @@ async fn finish_removal(
     let state = modules.contacts.merge_shared(account, contact.clone()).subscription.state;
     let mut kinds = vec![PresenceType::Unsubscribe];
     kinds.extend((!state.has_from() && jid != account).then_some(PresenceType::Unavailable));
-    // a request that the contact has made since then stays open
+    // sends no `unsubscribed` if the contact has asked to subscribe since then: that would refuse it
     kinds.extend((!state.is_pending_in()).then_some(PresenceType::Unsubscribed));
     let effects_after =
         Vec::from_iter(kinds.into_iter().map(|kind| presence::of_account(kind, account, jid)));
@@ -379,15 +379,15 @@ async fn finish_removal(
 /// account that has requested the roster, on any node. Pass the contact as the account has stored
 /// it: this function merges in the data from shared groups.
 ///
-/// A push must not depend on a successful read: other nodes can confirm a change while this node's store
-/// fails.
+/// This function returns no error, because other nodes can confirm a change while this node's store fails,
+/// and the clients must still get the push.
 pub fn push(modules: &Modules, account: &BareJid, contact: &Contact) -> Vec<Effect> {
     let interested = interested_sessions(modules, account);
     if interested.is_empty() {
         return Vec::new();
     }
-    // A version tells the client that it has all changes. So the push has none while a change of shared
-    // groups is announced, while sessions catch up, or while the store fails and the version is outdated.
+    // A version tells the client that it has all changes so far. That may be untrue while changes of shared
+    // groups are being pushed, sessions are catching up, or the store fails, so the push then has no version.
     let shared = modules.contacts.shared();
     let is_partial = (shared.are_changing() && shared.of_account(account).is_some())
         || modules.sessions.is_catching_up.load(Ordering::Relaxed)

@@ -78,7 +78,7 @@ pub async fn set_contact(
     Ok((confirmation, effects))
 }
 
-/// Answers a roster set of a privileged component (XEP-0356 §4) whose item names a subscription.
+/// Answers a roster set from a privileged component (XEP-0356 §4) whose item has a `subscription` attribute.
 /// Gateways add their contacts in this way. Returns `None` for any other request.
 pub async fn set_with_subscription(
     modules: &Modules,

@@ -2,8 +2,9 @@
 //! four types are called requests here, even `subscribed` and `unsubscribed`. `accounts/subscription` defines
 //! how a request changes the state of a subscription.
 //!
-//! A request `is_repeated` if the account's former home node was lost while it had the request. That node
-//! might have changed the subscription without notifying the contact and the account's clients.
+//! `is_repeated` means that the account's former home node was lost while it had the request. That node might
+//! have changed the subscription without sending the stanzas. For marks and unfinished rows, see
+//! `repetitions`.
 
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
@@ -99,10 +100,10 @@ async fn send_marked(
     let (old, new) = (before.subscription.state, after.subscription.state);
     let was_handled = marked.was_handled();
     trace!(%account, %contact, %request, is_repeated, was_handled, %old, %new, "request sent");
-    // If this node's rows might be outdated, `unsubscribe` and `unsubscribed` are written even if they change
-    // nothing here, to end a subscription that only the other side of a split knows. `subscribe` and
-    // `subscribed` are not forced in this way, because a subscription needs the contact's consent. A row that
-    // lets the contact see presence is not forced either: it could restore what the other side has revoked.
+    // If this node's rows might be outdated, stores `unsubscribe` and `unsubscribed` even if they change
+    // nothing here, to end a subscription that only the other side of a split knows. That is not done for the
+    // other two types, because a subscription needs the contact's consent, nor if the row lets the contact
+    // see presence, because writing it could restore what the other side has revoked.
     let grants = after.is_subscriber() || after.subscription.is_approved;
     let subscription = !is_wanted && !grants && !was_handled && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
@@ -212,11 +213,11 @@ async fn receive_marked(
     let may_owe_request = asks_again && !was_handled && new == SubscriptionState::FromPendingOut;
     let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
     let is_local = modules.serves(contact.domain());
-    // a local contact gets no confirming `unsubscribed`, which could count as a refusal of its next request
+    // no `unsubscribed` in reply to a local contact: it could be taken as refusing its next request
     received.reply.take_if(|reply| is_local && *reply == SubscriptionStanza::Unsubscribed);
-    // A local contact's refusal is answered with `unsubscribe`, because a repetition of the account's
-    // `subscribe` might have arrived there after the refusal. That request would stay pending at the contact,
-    // although the account would ignore its approval.
+    // If a local contact refuses, the account sends it `unsubscribe`. A repeat of the account's `subscribe`
+    // might have reached the contact after the refusal, and would otherwise stay pending there, although the
+    // account would ignore its approval.
     let withdraws = request == SubscriptionStanza::Unsubscribed
         && old != new
         && is_local
@@ -226,9 +227,10 @@ async fn receive_marked(
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
-    // The row of an unfinished change lets the next home node announce the change. A local sender normally
-    // has such a row, and repeats its request. It might have none for a second `subscribe` (new here if the
-    // first was ignored), or for an `unsubscribe` of what only this roster has. Then this side writes one.
+    // If this node is lost, the next home node announces the change from its unfinished row. A local sender
+    // normally has such a row itself, and repeats its request. It might have none for a second `subscribe`
+    // after the first was ignored, or for an `unsubscribe` that changes only the recipient's roster. In those
+    // cases the recipient stores the row.
     let is_one_sided = request == SubscriptionStanza::Unsubscribe
         && old != new
         && is_local
@@ -256,11 +258,11 @@ async fn receive_marked(
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    // A repeated `subscribe` needs no extra push. It changes the item only if it is granted, and the row of
-    // that unfinished change then causes the push.
+    // A repeated `subscribe` is not pushed again. It changes the roster item only if it is approved
+    // automatically, and the unfinished row of that change then causes the push.
     let pushes_again = is_repeated && !asks_again;
     effects.extend(push_for_attempt(modules, &account, (&before, &after), pushes_again));
-    // a former subscriber still has a roster item, so a contact without one needs no unavailable presence
+    // repeats unavailable presence only for a contact with a roster item, as every former subscriber has one
     let may_owe_farewell = repeats(SubscriptionStanza::Unsubscribe) && after.item.is_some();
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
@@ -314,7 +316,7 @@ async fn save(
     if marked.was_handled() || !stands {
         return Ok(Some(marked));
     }
-    // the contact is stored as intended: the conflict was only in the mark or the unfinished row
+    // the contact already has the intended state, so only the mark remains to be stored
     let rows = notes(None, mark(&marked));
     modules.contacts.save(account, &stored, &stored, ContactParts::NONE, rows).await?;
     Ok(None)
@@ -327,9 +329,8 @@ async fn is_being_removed(modules: &Modules, contact: &BareJid) -> bool {
         && modules.accounts.is_being_removed(contact) == Ok(true)
 }
 
-/// Whether `sender`, an account of this server, has a change about `recipient` that is not yet announced on
-/// both sides. A removed sender always counts as having one, because a removal writes no row in
-/// [`UNFINISHED`].
+/// Whether the local account `sender` has changed its contact `recipient`, and not all stanzas about that
+/// change have arrived. Always true of a removed sender, because a removal writes no row in [`UNFINISHED`].
 ///
 /// # Errors
 /// If the sender's rows cannot be read.
@@ -375,8 +376,7 @@ fn handle_shared_contact_request(
         SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => {
             shared.is_subscribed_to()
         }
-        // if a request that the contact sent before it was in the group is still pending, this
-        // stanza answers that request
+        // if the contact's request from before it joined the group is still pending, this stanza answers it
         SubscriptionStanza::Subscribed | SubscriptionStanza::Unsubscribed => {
             shared.is_subscriber() && !own.subscription.state.is_pending_in()
         }
@@ -449,8 +449,8 @@ pub(crate) fn recipient_sessions(
     entries.iter().filter(|entry| is_recipient(&entry.row)).map(session_ref).collect()
 }
 
-/// The pushes for a request. A repeated request is pushed even if it changes nothing, because the lost node
-/// may have stored the change without pushing it.
+/// Returns the roster pushes for a request. A repeated request causes a push even if it changes nothing,
+/// because the lost node may have stored the change without pushing it.
 fn push_for_attempt(
     modules: &Modules,
     account: &BareJid,
