@@ -1,6 +1,5 @@
-//! Operator actions on chat rooms: creating a room, closing it, and changing affiliations. Each
-//! action is sent to the room's home node, the node that makes all changes to the room. That node
-//! runs it in the room's job queue (`rooms::service::admin`).
+//! Operator actions on chat rooms: creating a room, closing it, and changing affiliations. Each action is
+//! sent to the room's home node, which runs it in the room's job queue (`rooms::service::admin`).
 
 use std::time::Duration;
 

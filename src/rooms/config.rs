@@ -231,8 +231,8 @@ impl Config {
         (!is_language(&self.defaults.language)).then(|| ("muc.defaults.language", reason()))
     }
 
-    /// This section as JSON, whose hash nodes compare. If all keys from `creation` on have their defaults,
-    /// they are left out, so that the text is the same as in version 0.2.0.
+    /// Returns this section as JSON. Nodes compare its hash to detect differing settings. If `creation` and
+    /// all later keys have their defaults, they are left out, so that the text stays as in version 0.2.0.
     pub fn shared_json(&self) -> String {
         let json = |config: &Self| {
             // version 0.2.0 lacks these keys

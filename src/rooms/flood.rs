@@ -90,8 +90,8 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Sends presence that was withheld because its occupant had exceeded the flood limit. An occupant that is
-/// still above the limit at `now`, or does not fit into this step, waits for a later call.
+/// Sends presence that was withheld because its occupant had exceeded the flood limit. It stays withheld for
+/// a later call if the occupant is still above the limit at `now`, or if the step would get too many stanzas.
 pub(super) fn announce_withheld_presence(
     state: &mut RoomState,
     config: &Config,

@@ -1,6 +1,5 @@
-//! Handles a stanza for a room, by dispatching it according to its kind. The result is a step
-//! ([`RoomStep`]): the changes to the room's state, and the stanzas to send. The caller, the room
-//! service, does the I/O.
+//! Handles a stanza for a room, by dispatching it according to its kind. The result is a [`RoomStep`]: the
+//! changes to the room's state, and the stanzas to send. The caller, the room service, does the I/O.
 
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -45,7 +44,7 @@ pub struct RoomContext<'a> {
     pub creation_error: Option<StanzaError>,
     /// Whether the sender administers the service, and may therefore do what an owner may.
     pub is_admin: bool,
-    /// Whether the sender is of this server.
+    /// Whether the sender's address is in a domain of this server.
     pub is_local: bool,
     /// Whether the stanza asks for a nickname that another account has reserved for all rooms of the domain.
     pub is_nick_taken: bool,
@@ -131,8 +130,8 @@ pub(super) struct RoomHandler<'a> {
     pub(super) defers_departures: bool,
 }
 
-/// Runs one of the two passes over a stanza (`rows::row_access`), with access to the room's further rows.
-/// Changes nothing if the room has handled the same stanza before.
+/// Handles a stanza, with access to the room's rows in separate tables. A stanza can take two calls, or
+/// *passes* (`rows::row_access`). Changes nothing if the room has already handled the stanza completely.
 pub fn handle_with_rows(
     state: &mut RoomState,
     input: &RoomInput,
@@ -169,7 +168,8 @@ pub fn handle_with_rows(
     finish_step(state, step, was_persistent)
 }
 
-/// Whether `input` is the repetition of an owner's request that ends a room without occupants.
+/// Whether `input` repeats an owner's request after which an empty room ceases to exist: `<destroy/>`, a
+/// cancelled configuration, or one that makes the room temporary.
 pub(super) fn repeats_end(input: &RoomInput) -> bool {
     let persistent = RoomSettings { is_persistent: true, ..RoomSettings::default() };
     let is_end = |child: &Element| {
@@ -191,16 +191,14 @@ fn confirm_repetition(input: &RoomInput, from: Jid) -> RoomStep {
         return RoomStep::default();
     };
     let outputs = vec![stanza_output(RoomRecipients::Addresses(vec![from]), &result)];
-    // needs its own deduplication id: otherwise a session could drop the first step's stanzas as duplicates
+    // this step needs its own id, or a session could drop the original step's stanzas as duplicates
     RoomStep { outputs, ..RoomStep::new(input.dedup_id.answer_to_repetition()) }
 }
 
-/// Does the bookkeeping at the end of a step. The step's changes must already be applied to
-/// `state`.
+/// Does the bookkeeping at the end of a step, whose changes must already be applied to `state`.
 ///
-/// Remembers the step's deduplication id, so that a repeated stanza is recognised. Also decides
-/// whether the room must be written to disk or removed from disk. `was_persistent` says whether the
-/// room was persistent before the step.
+/// Remembers the step's deduplication id, so that a repeated stanza is recognised. Also decides whether to
+/// write the room to disk or remove it. `was_persistent` says whether it was persistent before the step.
 pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent: bool) -> RoomStep {
     if step.is_replicated() {
         state.record_step(step.dedup_id);
@@ -241,8 +239,7 @@ impl RoomHandler<'_> {
             Kind::Presence(_) => Ok(()),
             Kind::Iq(_) if is_to_occupant => self.handle_occupant_iq(),
             Kind::Iq(IqType::Result | IqType::Error) => Ok(()),
-            // a repeated request to end the room succeeds again; the ended room has lost its deduplication
-            // ids
+            // a repeated request to destroy the room succeeds again, though the room and its ids are gone
             _ if !self.state.exists() && repeats_end(self.input) => {
                 self.reply_result(Bytes::new());
                 Ok(())
@@ -329,7 +326,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Gives `answer` the id of the handled stanza: the client library Smack waits for a presence with it.
+    /// Gives `answer` the id of the handled stanza, by which the client library Smack finds the answer.
     pub(super) fn with_request_id(&self, answer: Stanza) -> Stanza {
         Stanza { id: self.input.stanza.id.clone(), ..answer }
     }

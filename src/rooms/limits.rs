@@ -34,8 +34,8 @@ pub(super) const SUBSCRIBERS_MAX: usize = 5_000;
 /// the room. Unmeasured default.
 pub(super) const REMOTE_SUBSCRIBERS_MAX: usize = 1_000;
 
-/// An account with this many subscriptions can subscribe only to groups (`subscribe_members`), because each
-/// query of its archive reads the archives of all subscribed rooms. Unmeasured default.
+/// Maximum number of rooms to which an account can subscribe, except for groups (`subscribe_members`). Each
+/// query of the account's archive reads the archives of all its subscribed rooms. Unmeasured default.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 1_000;
 
 /// The size limit for one kind of text, and the error message for longer texts.
@@ -76,7 +76,7 @@ pub(super) const ID_LIMIT: TextLimit =
 pub(super) const VCARD_LIMIT: TextLimit =
     TextLimit { bytes_max: 131_072, refusal: "the vCard of a room has at most 131072 bytes" };
 
-/// The size of a text in XML.
+/// The size of a text in bytes, after XML escaping.
 pub(super) fn escaped_bytes(text: &str) -> usize {
     let mut escaped = Vec::new();
     escape_text(text, &mut escaped);
@@ -93,8 +93,7 @@ impl TextLimit {
     /// Checks the size of a text.
     ///
     /// # Errors
-    /// `not-acceptable` if the text has more than `bytes_max` bytes; the error's text states the
-    /// limit.
+    /// `not-acceptable` if the text has more than `bytes_max` bytes; the error's text states the limit.
     pub(super) fn check(self, bytes: usize) -> Result<(), StanzaError> {
         match bytes > self.bytes_max {
             true => Err(StanzaError::from(StanzaCondition::NotAcceptable).with_text(self.refusal)),

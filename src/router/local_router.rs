@@ -77,7 +77,7 @@ impl LocalRouter {
         }
     }
 
-    /// The extension that answers requests with this child.
+    /// Returns the extension that answers IQ requests in the namespace of `child`.
     fn extension_for(&self, child: &ChildName) -> Option<&dyn Extension> {
         Some(self.extensions.get(*self.by_namespace.get(&*child.ns)?)?.as_ref())
     }
@@ -92,8 +92,8 @@ impl LocalRouter {
         &self.archive
     }
 
-    /// Returns the hooks that route messages to archives, even if archiving is turned off. Returns
-    /// `None` if no extension provides archives.
+    /// Returns the hooks that route messages to archives, even if archiving is turned off. Returns `None` if
+    /// no extension provides archives.
     pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
         self.archive_routing.as_ref()
     }
@@ -158,9 +158,8 @@ impl LocalRouter {
         })
     }
 
-    /// Returns the session flag change that a request asks for, or `None` if it changes no flag.
-    /// `request` is from a client to its own account. For example, it may turn on message carbons
-    /// for the client's session.
+    /// Returns the change of a session's flags that `request` asks for, if any, such as turning on message
+    /// carbons. `request` is an IQ from the session's client to its own account.
     pub fn session_flag_change(&self, request: &Stanza) -> Option<SessionFlagChange> {
         let child = request.child.as_ref()?;
         self.extension_for(child)?.session_flag_change(request, child)
@@ -187,7 +186,7 @@ impl LocalRouter {
     pub fn copies_for_sessions(&self, message: &Stanza, side: CopySide<'_>) -> Vec<Effect> {
         let copies =
             |hooks: &Arc<dyn MessageHooks>| hooks.copies_for_sessions(&self.modules, message, side);
-        // joining onto the first list that has copies saves an allocation
+        // appends to the first list that is not empty, to save allocating a new list
         let lists = self.message_hooks.iter().map(copies).filter(|list| !list.is_empty());
         let joined = lists.reduce(|mut all, more| {
             all.extend(more);

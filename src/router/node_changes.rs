@@ -28,7 +28,7 @@ pub struct NodeChanges {
     /// Whether this node was eligible as a home node at the last change of membership. A node is
     /// eligible if it has finished joining, is not leaving, and can write to its disk.
     was_home_candidate: AtomicBool,
-    /// Number of losses of nodes whose last changes may not be on this node's disk yet.
+    /// Number of lost nodes whose last changes of durable tables may not be on this node's disk yet.
     unsettled_losses: AtomicUsize,
 }
 
@@ -80,12 +80,11 @@ impl NodeChanges {
         let is_home_candidate = members.is_home_candidate();
         let was_home_candidate = self.was_home_candidate.swap(is_home_candidate, Ordering::Relaxed);
         if is_home_candidate && !was_home_candidate {
-            // This node may have brought along stored messages that no other node had. It was not a home node
-            // until now, so it has not yet told sessions to fetch them.
+            // This node's disk may have offline messages that no other node had. Only a home node tells
+            // sessions to fetch their messages, and this node could not be a home node until now.
             current.iter().for_each(|node| self.router.offline.handle_joined_node(*node));
         }
-        // this node may have become the home node of other accounts: nodes have joined or gone, or
-        // the disk of one has failed
+        // the home nodes of accounts may have changed: a node has joined or left, or its disk has failed
         self.router.local_router.presence_hooks().for_each(PresenceHooks::home_nodes_changed);
         self.modules.offline.home_nodes_changed(members);
         // finishes the removals of accounts that a lost node has begun, if this node is their new home node
@@ -116,8 +115,8 @@ impl NodeChanges {
         }
     }
 
-    /// Counts a loss as unsettled until this node has written the rows that the lost node has sent,
-    /// and those that other nodes were writing in its place.
+    /// Counts a lost node in `unsettled_losses` until this node has stored the lost node's last rows,
+    /// including those that other nodes were still passing on.
     fn settle_loss(&self) {
         let this = Arc::clone(&self.router.node_changes);
         self.unsettled_losses.fetch_add(1, Ordering::SeqCst);

@@ -1,5 +1,5 @@
-//! Routes the stanzas that operators submit, and tells the command if the server refuses one at once.
-//! The sender's address gets the error as well, but no client may be there to see it.
+//! Routes the stanzas that operators send with a command. If the server refuses such a stanza at once, the
+//! command reports the error, because no client may be connected at the stanza's `from` to see it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::extension::{decode_request_id, encode_request_id};
 use crate::route_context::RouteContext;
 use crate::submissions::may_be_stored;
 
-/// Reports a refusal to the node of the command: the stanza's id, a space and the reason.
+/// Tells the node that runs an operator's command that its stanza was refused: the id, a space, the reason.
 const REFUSAL: Service<String, ()> =
     Service::new(93, "refusals of operators' stanzas", Codec::TEXT, Codec::POSTCARD)
         .deadline(STORE_TIME_MAX);
@@ -28,8 +28,8 @@ const REFUSAL: Service<String, ()> =
 /// Prefix of the ids of operators' messages. The rest of the id identifies the node that runs the command.
 const ID_PREFIX: &str = "sent-";
 
-/// How long a command waits until the stores have taken or refused its message. After that,
-/// the command fails. This is an unmeasured default, below the timeout of the command.
+/// How long a command waits for the archive or the mailbox to store or refuse its message. After that, the
+/// command fails. This is an unmeasured default, below the timeout of the command.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Whether a message has an id of the form that `OperatorStanzas::send` generates.
@@ -37,7 +37,7 @@ pub(crate) fn is_of_operator(message: &Stanza) -> bool {
     message.id.as_deref().is_some_and(|id| decode_request_id(ID_PREFIX, id).is_some())
 }
 
-/// Sends stanzas for operators, and tells their commands of refusals.
+/// Sends the stanzas of operators' commands, and reports an error to the command if its stanza is refused.
 #[derive(Debug)]
 pub struct OperatorStanzas {
     router: RouterRef,

@@ -1,5 +1,5 @@
-//! Sends the stanzas that enter the cluster at this node in the order of their pair of addresses.
-//! `pair_order` decides when each may leave.
+//! Sends the stanzas that enter the cluster at this node, keeping the order of those with the same sender and
+//! recipient (a *pair*). `pair_order` decides when each may leave, and defines the *ways* that it can take.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, Way, WayGuard};
 use crate::route_context::RouteContext;
 use crate::{Router, RouterRef};
 
-/// Routes a stanza further when it is its turn.
+/// The function that continues to route a stanza once the stanza need not wait for earlier ones.
 pub(super) type NextStep = fn(&Router, Stanza, RouteContext);
 
 /// A stanza that waits for earlier ones of its pair.
@@ -57,7 +57,7 @@ impl OrderedRouting {
         } else if !is_conversation(stanza.kind) || self.router.archive_routing().is_none() {
             Way::Straight
         } else if self.pairs.is_free(pair) {
-            // the usual case: later stanzas follow this message's way, so it needs no guard
+            // the usual case; later stanzas also go through the home node, so none has to wait for this one
             return next(&self.router, stanza, context);
         } else if self.router.home_node_of(&to.bare()) == self.router.me() {
             Way::Straight
@@ -82,8 +82,7 @@ impl OrderedRouting {
         }
     }
 
-    /// Sends a subscription stanza of a client to the home node of its account, in the order of its
-    /// pair.
+    /// Sends a client's subscription stanza to the sender's home node, after the earlier stanzas of its pair.
     pub(super) fn send_subscription_in_order(&self, stanza: Stanza, context: RouteContext) {
         let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
         let begun = match self.pairs.has_detour(pair) {
@@ -132,25 +131,25 @@ impl OrderedRouting {
         self.pairs.begin(self.own_requests_of(stanza), Way::AccountQueues).ok()
     }
 
-    /// The pair in which the requests of a stanza's sender to its own account wait.
+    /// Returns the pair that orders the requests from the sender of `stanza` to the sender's own account.
     pub(super) fn own_requests_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), "")
     }
 
-    /// Whether an earlier stanza between the same addresses may still be on its way by the
-    /// recipient's home node, so that `stanza` must take that way too.
+    /// Whether `stanza` must go through the recipient's home node (a *detour*), because an earlier stanza of
+    /// its pair may still be on that way.
     pub fn must_follow_detour(&self, stanza: &Stanza) -> bool {
         self.pairs.has_detour(self.pair_of(stanza))
     }
 
-    /// Makes later stanzas between the same addresses follow `stanza` by the recipient's home node,
-    /// until the returned token ends. That token takes the place of `token`.
+    /// Makes later stanzas of the same pair follow `stanza` through the recipient's home node, until the
+    /// returned token ends. The caller uses that token in place of `token`.
     pub fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
         token.with_transit(Transit::of(self.pairs.begin_detour(self.pair_of(stanza))))
     }
 
-    /// Marks a stanza of `pair` as on its way straight to one node. Returns `None` if it could
-    /// overtake an earlier stanza.
+    /// Registers a stanza of `pair` that goes straight to one node. Returns `None` if the stanza could
+    /// overtake an earlier one.
     pub(super) fn begin_straight(&self, pair: Pair) -> Option<WayGuard> {
         let guard = self.pairs.begin(pair, Way::Straight).ok();
         guard.filter(|_| !self.pairs.has_detour(pair))

@@ -31,8 +31,7 @@ const ID_PREFIX: &str = "asked-";
 #[derive(Debug)]
 pub struct OutboundIqs {
     router: RouterRef,
-    /// The unanswered requests, by request number. Each entry holds the request's recipient and the
-    /// channel to the task that waits for the answer.
+    /// For each unanswered request, by its number: the recipient, and the channel to the waiting task.
     waiting: DashMap<u64, (Jid, oneshot::Sender<Stanza>)>,
     permits: Semaphore,
 }
@@ -101,7 +100,7 @@ impl OutboundIqs {
     }
 
     /// Forwards an IQ answer to the node that sent the request, if that node is still in the cluster. `node`
-    /// is the field `random` of its `NodeId`, as the answer's `id` has it.
+    /// is that node's `NodeId::random`, which the caller has read from the answer's `id`.
     pub(super) fn forward_answer(&self, node: u64, answer: &Stanza) {
         let cluster = &self.router.modules.cluster;
         if let Some(member) =

@@ -31,7 +31,7 @@ type NextStep = Box<dyn FnOnce(&Router) + Send>;
 
 #[derive(Default)]
 struct AccountWait {
-    /// The mutex only makes the steps `Sync`.
+    /// For each waiting stanza, the closure that routes it on. The mutex only makes the closures `Sync`.
     steps: Mutex<Vec<NextStep>>,
     bytes: usize,
     /// The thread that is routing the stanzas whose wait is over. `awaited` lets this thread's stanzas pass,
@@ -72,8 +72,8 @@ impl OwnerLoading {
         self.accounts.contains_key(account)
     }
 
-    /// Whether this node is joining, and still lacks session rows of a member. A joining node can be a home
-    /// node, if all other nodes are leaving or cannot write to their disks.
+    /// Whether this node is joining, and still lacks session rows of another node. Even a joining node can be
+    /// a home node, if all other nodes are leaving or cannot write to their disks.
     fn lacks_sessions(&self) -> bool {
         if self.has_joined.load(Ordering::Relaxed) {
             return false;
@@ -110,8 +110,8 @@ impl OwnerLoading {
         must_wait.then(|| account.into())
     }
 
-    /// Calls `next` when the rows of `account` are loaded. If that fails, `next` is called as well:
-    /// its reads then fail, and it refuses the stanza.
+    /// Calls `next` when the rows of `account` are loaded. If loading fails, `next` is called too, and
+    /// refuses the stanza when its own reads fail.
     pub(crate) fn wait(
         self: &Arc<Self>,
         account: Box<str>,

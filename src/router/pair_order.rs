@@ -22,13 +22,13 @@ use dashmap::DashMap;
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 
-/// Upper bound of the wait for the earlier stanzas of a pair, after which a stanza is sent anyway. An
-/// acknowledgement or the loss of a node normally ends the wait, so the bound is reached only if a member
-/// hangs without being lost. A barrier has the same bound.
+/// Maximum wait for the earlier stanzas of a pair, after which a stanza is sent anyway. An acknowledgement or
+/// the loss of a node normally ends the wait, so this limit is reached only if a node hangs but still counts
+/// as a member. A barrier has the same limit.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum size of the waiting stanzas of one pair. Further ones are refused. This is an unmeasured
-/// default, more than a stream delivers while a subscription is stored.
+/// Maximum size of the waiting stanzas of one pair. Further ones are refused. This unmeasured default is more
+/// than a client can send in the time that it takes to store a subscription.
 const PAIR_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum size of the waiting stanzas of all pairs. Above it, the existing queues take no more stanzas. A
@@ -66,7 +66,7 @@ pub(crate) type DetourGuard = FlowGuard<Pair, ()>;
 /// Why a stanza cannot be sent at once. The caller passes it to [`PairOrder::enqueue`].
 pub(crate) type PairWaiter = FlowWaiter<Pair, Way>;
 
-/// The order of all pairs whose stanzas enter at this node. `T` is a waiting stanza.
+/// Keeps the stanzas that enter at this node in order, for each pair. `T` is a waiting stanza.
 #[derive(Debug)]
 pub(crate) struct PairOrder<T> {
     hasher: DefaultHashBuilder,
@@ -96,13 +96,13 @@ struct QueueEntry<T> {
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Enqueued<T> {
-    /// The stanza has begun a queue. The caller must run [`PairOrder::drain`].
+    /// The stanza is the first in a new queue. The caller must run [`PairOrder::drain`].
     First,
     /// The stanza waits behind others.
     Behind,
     /// The pair's queue is full. The caller refuses the stanza.
     PairFull(T),
-    /// The queues of other pairs are full. The caller sends the stanza at once.
+    /// All queues together have reached `NODE_BYTES_MAX`. The caller sends the stanza at once.
     NodeFull(T),
 }
 
@@ -130,10 +130,7 @@ impl<T> PairOrder<T> {
         self.ways.is_idle(&pair)
     }
 
-    /// Registers a stanza that is about to be sent on `way`.
-    ///
-    /// # Errors
-    /// The stanza must wait.
+    /// Registers a stanza that is about to be sent on `way`. Returns `Err` if the stanza must wait.
     pub(crate) fn begin(&self, pair: Pair, way: Way) -> Result<WayGuard, PairWaiter> {
         self.ways.begin(&pair, way)
     }

@@ -1,4 +1,4 @@
-//! What a device that is woken may learn of a message: its sender, its text and its archive id.
+//! The preview of a message for a push notification: its sender, its text and its archive id.
 
 use jabiru_cluster::support::hash::stable_hash;
 use jabiru_session_manager::description::texts::shown_bodies;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::stanza_id::find_stanza_id;
 
-/// A longer text is cut. Lock screens show less, and push vendors allow 4 KiB for the whole notification.
+/// Maximum size of a preview's text. Lock screens show less, and push vendors allow 4 KiB per notification.
 const TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// A longer id is left out.
@@ -40,7 +40,7 @@ pub struct Preview {
     pub id: u64,
     /// What the stanza is.
     pub reason: WakeReason,
-    /// The bare address of the other party, or its address in a room.
+    /// The sender's bare JID, or the sender's occupant address if the message comes through a room.
     pub from: Option<Jid>,
     /// Whether a room has sent the message to all its occupants.
     pub is_groupchat: bool,
@@ -59,9 +59,9 @@ pub struct Preview {
 }
 
 impl Preview {
-    /// The preview of a stanza for `account`, or of the message in a carbon copy.
-    /// Returns `None` if the stanza wakes no device, such as a receipt or the account's own message. A
-    /// message can falsely claim to come from an occupant of a room, so the caller must check that claim.
+    /// Returns the preview of a stanza for `account`, or of the message in a carbon copy. Returns `None` if
+    /// the stanza wakes no device, such as a receipt or the account's own message. A message can falsely
+    /// claim to come from an occupant of a room, so the caller must check that claim.
     pub fn of(stanza: &Stanza, account: &BareJid) -> Option<Self> {
         let (from, children) = (stanza.from.as_ref()?, stanza.elements().ok()?);
         let id = stanza.id.as_deref();
@@ -112,7 +112,7 @@ impl Preview {
         Self { id, reason, archive_id: None, ..self.clone() }
     }
 
-    /// The same preview without all claims about a room. For a message whose sender is not a room.
+    /// Returns this preview without the fields about a room. Used if the message's sender is not a room.
     #[must_use]
     pub fn without_room(self) -> Self {
         let from = self.from.as_ref().map(|from| from.bare().into());
@@ -198,7 +198,7 @@ impl Preview {
     }
 }
 
-/// `name` is the id of the message. Without it, equal messages cannot be told apart, so the result is random.
+/// Computes `Preview::id`. `name` is the message's id; without one, equal messages get different, random ids.
 fn preview_id(sender: &str, reason: WakeReason, name: Option<&str>, text: &str) -> u64 {
     name.map_or_else(rand::random, |name| {
         stable_hash(format!("{sender}\0{}\0{name}\0{text}", reason as u8).as_bytes())

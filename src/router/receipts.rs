@@ -1,5 +1,5 @@
-//! Tells the node that has sent an envelope what has become of its message: it is refused, is not stored yet,
-//! or is in the copies of the recipient's sessions. The envelope's acknowledgement cannot carry that
+//! Tells the node that has sent an envelope that its message is refused, is not stored yet, or has reached
+//! the backup nodes of the recipient's sessions. The envelope's acknowledgement cannot carry that
 //! information, so a receipt is sent before the acknowledgement.
 
 use std::sync::Arc;
@@ -42,8 +42,8 @@ enum Receipt {
     Kept { envelope: u64, ticket: u64 },
     /// The wait that `Kept` has announced with this ticket is over.
     Ended { ticket: u64, refusal: Option<Refusal> },
-    /// The copies of the sessions have the message. If this receipt is lost, the message's sender waits for
-    /// the envelope's acknowledgement instead.
+    /// The backup nodes of the recipient's sessions have the message. If this receipt is lost, the message's
+    /// sender waits for the envelope's acknowledgement instead.
     Mirrored { envelope: u64 },
 }
 
@@ -116,8 +116,8 @@ impl Receipts {
     }
 
     /// Refuses a message. `answer` is the error stanza for `error`. An error of type `wait` reaches the
-    /// client before the acknowledgement, so a client that disconnects when acknowledged knows that it must
-    /// send again.
+    /// client before the message's acknowledgement. So even a client that disconnects right after the
+    /// acknowledgement learns that it must send the message again.
     pub fn refuse(&self, answer: Option<Stanza>, context: RouteContext, error: StanzaError) {
         let send = |answer: Option<Stanza>| {
             if let Some(answer) = answer {
@@ -186,13 +186,13 @@ impl Receipts {
         DeliveryToken::new(duty)
     }
 
-    /// Like [`Transit::delaying`], for a wait that may be long.
+    /// Like [`Transit::delaying`], but the envelope may be acknowledged early, as in `for_long_wait`.
     pub fn delaying(&self, token: &DeliveryToken) -> Transit {
         Transit::of(self.for_long_wait(token.of_sender().share()).into_held())
     }
 
-    /// Writes an unarchived message to sessions of this node, and tells the sending node when their copies
-    /// have it. The sending node still keeps the message, in case both nodes of a session are lost.
+    /// Writes an unarchived message to sessions of this node, and tells the sending node when their backup
+    /// nodes have it. The sending node still keeps the message, in case both nodes of a session are lost.
     pub(crate) fn write_unarchived(&self, to: &SessionRefs, text: Bytes, context: RouteContext) {
         let open = envelope_of(&context.token);
         let has_arrived = self.router.write_to_local_sessions(to, text, context);

@@ -3,9 +3,8 @@
 //!
 //! A repeated request of type `set` reaches a session or a component only once, and changes a room only once.
 //! If it creates an item, an instant node or an invitation, each repetition chooses the same name. A repeated
-//! creation of a pubsub node gets no conflict, and a repeated removal or ad-hoc command succeeds. Presence
-//! and other changes set a state, so a repetition leaves the same state, unless another change has come in
-//! between.
+//! creation of a pubsub node gets no conflict, and a repeated removal or ad-hoc command succeeds. Repeating
+//! presence or any other change sets the same state again, which matters only if it has changed in between.
 
 use jabiru_accounts::handled_requests::{ChangeId, RequestId, of_session};
 use jabiru_cluster::support::hash::stable_hash;
@@ -60,7 +59,7 @@ fn derive(id: u64, kind: Kind) -> DedupId {
     DedupId::of_content(&[&id.to_le_bytes(), kind.as_bytes()].concat())
 }
 
-/// Whether a session of this node has just sent `stanza`, and may have sent it before it was resumed.
+/// Whether `stanza`, just received from a local session, may repeat one that was sent before a resumption.
 pub fn is_resent(sessions: &SessionRegistry, stanza: &Stanza) -> bool {
     let Some(from) = &stanza.from else { return false };
     let sessions = sessions.local_sessions(&from.bare());
@@ -87,7 +86,7 @@ pub fn current_seed() -> u128 {
     seed(CURRENT.try_with(|request| request.dedup_id).unwrap_or(None))
 }
 
-/// The id of the request that this job of an account queue handles. The default id for any other job.
+/// The id of the request that the calling job of an account queue handles, or the default id if it has none.
 pub(crate) fn current_id() -> RequestId {
     let id = |request: &RequestIdentity| RequestId {
         dedup_id: EncodedId::new(request.dedup_id).0,
@@ -101,8 +100,8 @@ pub fn is_repeated() -> bool {
     CURRENT.try_with(|request| request.is_repeated).unwrap_or(false)
 }
 
-/// Whether the request that this job handles has come from another node. That node repeats a change of
-/// published data if this node is lost before the change's events are safe.
+/// Whether another node has forwarded the request that the calling job handles. If the request changes
+/// published data, that node sends it again should this node be lost before the resulting events are safe.
 pub fn is_forwarded() -> bool {
     CURRENT.try_with(|request| request.is_forwarded).unwrap_or(false)
 }

@@ -51,12 +51,12 @@ use crate::pair_order::WAIT_TIME_MAX;
 use crate::route_choices::RouteChoices;
 use crate::{RouterRef, session_ref};
 
-/// Time from the loss of a connection until the session is marked as disconnected. During this
-/// time, the client's messages are only in its queue. So a client that merely switches
-/// networks causes no writes and no notifications. A marked session can still be resumed.
+/// Time from the loss of a connection until the session is marked as disconnected. During this time, the
+/// client's messages are only in its queue, so a client that merely switches networks causes no writes and no
+/// notifications. A marked session can still be resumed.
 ///
-/// This is an unmeasured default, long enough for a handshake and a few round trips. It is below
-/// one second, because the server aims to acknowledge each message to its sender within a second.
+/// This is an unmeasured default, long enough for a handshake and a few round trips. It is below one second,
+/// because the server aims to acknowledge each message to its sender within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// Asks the node of a successor to answer when the domain services, such as rooms, know the successor. If the
@@ -66,8 +66,8 @@ const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Asks a node to answer when it sends nothing more to a predecessor: it knows the given successor of the
-/// given account, and has queued all stanzas for which it had chosen sessions before it knew the successor.
+/// Asks a node to answer once it has stopped sending to a predecessor. That is so when it knows the successor
+/// (given with its account), and has queued every stanza that it had planned before then.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(WAIT_TIME_MAX)
@@ -79,9 +79,9 @@ const AWAIT_COPY: Service<SessionNumber, ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Tells the node of a successor that its predecessor lacks stanzas from the given lost node. The duration is
-/// the time since the lost node began its handover. The answer says whether the successor waits for these
-/// stanzas.
+/// Tells a successor's node that the predecessor lacks stanzas, because the given node was lost while handing
+/// the stream over to the predecessor. The duration is the time since that handover began. The answer says
+/// whether the successor waits for the missing stanzas.
 const GAP: Service<(SessionNumber, NodeId, Duration), bool> =
     Service::new(134, "handover with a gap", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -110,13 +110,11 @@ const LATE_STANZAS_MAX: usize = 1_000;
 struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
-    /// Messages that this session held back, so that they would not overtake the stanzas from its
-    /// predecessor.
+    /// Messages that this session held back, so that they would not overtake its predecessor's stanzas.
     waiting: Vec<OutboxItem<DeliveryToken>>,
     /// Stanzas from this session's predecessor that arrived only after this session had ended.
     from_predecessor: LateStanzas,
-    /// Stanzas that have arrived for this session since it ended, except those that belong in
-    /// `from_predecessor`.
+    /// Stanzas that have arrived since this session ended, except those that belong in `from_predecessor`.
     late: LateStanzas,
     /// Whether all nodes send to the successor. This session then gets no more broadcasts: the successor
     /// would get a forwarded one twice, and perhaps after a later one.
@@ -128,8 +126,8 @@ struct FormerSession {
 /// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Adds a late stanza to the copy of a former session, unless the sending node still keeps the stanza. This
-/// is needed for envelopes to many sessions, such as a room's, whose senders rely on the sessions' copies.
+/// Adds a late stanza to the copy of a former session, unless the sending node still keeps the stanza. A node
+/// that sends one envelope to many sessions, as for a room, does not keep it but relies on their copies.
 fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
     if !item.token.needs_ack()
         && let Some(mirror) = session.mirror()
@@ -157,10 +155,9 @@ const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 /// upper bound of [`Resumption::wait_until_settled`], which a node that asks for a stream must allow for.
 pub const SETTLE_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
-/// How long an adopted session holds back new stanzas at most. A session without a client waits until all
-/// sessions of the lost node are adopted, which takes long if there are many. The limit is high, because
-/// ending thousands of sessions would add to the load, and each wait for a node has its own limit. This is an
-/// unmeasured default.
+/// Maximum time for which an adopted session holds back new stanzas. Without a client, it waits until all
+/// sessions of the lost node are adopted, which can take long. This unmeasured default is high, because
+/// ending thousands of sessions would add to the load, and each wait for a node has its own limit anyway.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// To be called when a session will get [later stanzas](InheritedPart::BehindGap) before earlier ones that
@@ -281,11 +278,11 @@ impl Resumption {
         prepare: impl FnOnce([&mut Vec<OutboxItem<DeliveryToken>>; 2]),
     ) {
         self.unfinished.send_modify(|all| _ = all.insert(session.number, to));
-        // This is checked before the waiting messages are taken. If all stanzas of this session's
-        // own predecessor have arrived, no later stanza belongs before the waiting messages.
+        // Checked before `take_split`: if all stanzas of this session's own predecessor have arrived by now,
+        // nothing else has to go ahead of the messages in `waiting`, and they can be sent at once.
         let has_all = !session.stream.awaits_predecessor();
         let [first, mut waiting] = session.take_split();
-        // nothing may stay behind in the buffer for inactive clients, which has just been emptied
+        // marks the client as active, so that no further stanza is buffered for it (CSI) and left behind
         if let Err(SessionWriteError::Overflow(unwritten)) = session.set_csi_state(CsiState::Active)
         {
             waiting.extend(unwritten);
@@ -496,24 +493,25 @@ impl Resumption {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let mut dedup_id = token.dedup_id();
         if let Some(id) = content_id(&stanza) {
-            // If the deduplication id is the content id, the stanza comes from a lost node's copy, and might
-            // have been forwarded before. It is kept only if it is unseen and fills a gap.
+            // A stanza whose deduplication id is its content id comes from a lost node's copy, and might have
+            // been forwarded before. It is kept only if it fills a gap and the session has not seen it.
             if dedup_id == Some(id) {
                 let is_lacking = session.stream.inherited_part() == Some(InheritedPart::Gap);
                 if !is_lacking || session.dedup_window().contains(id) {
                     token.delivered();
                     return Ok(());
                 }
-                // the content id is removed, or the next successor would drop the stanza as known
+                // clears the id, or the next successor would drop the stanza as a duplicate
                 dedup_id = None;
             }
             session.note_seen(id);
         }
         let mut sender = DeliveryToken::default();
         if matches!(token.duty(), Some(Duty::Ack(duty, _)) if duty.from() != self.router.me()) {
-            // In these cases the envelope is acknowledged as soon as the session's copy has the stanza. The
-            // sending node must not wait for a sleeping client, or repeat a stanza that has no id. And too
-            // many open envelopes would block all acknowledgements, also those of a backup node.
+            // Acknowledges the envelope as soon as the session's copy has the stanza if the client sleeps
+            // (the sending node must not wait for it), if the stanza is no message (it has no id, so must not
+            // be repeated), or if open envelopes are about to block all acknowledgements, even a backup
+            // node's.
             if session.is_asleep()
                 || !StanzaClass::of(&stanza).is_message()
                 || self.router.offline.has_too_many_pending_acks()
@@ -620,10 +618,9 @@ impl Resumption {
         true
     }
 
-    /// Waits until a session without a connection is ready to be handed over. A handover keeps the order of
-    /// the stanzas from the session's own predecessor, but not of messages that it is still fetching or
-    /// catching up on. Returns `false` if, after [`SETTLE_TIME_MAX`], new messages would still overtake
-    /// those.
+    /// Waits until a session without a connection has finished fetching and catching up, because a handover
+    /// would not keep those messages in order, unlike the stanzas from the session's own predecessor. Returns
+    /// `false` if, after [`SETTLE_TIME_MAX`], new messages would still overtake the missing ones.
     pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
@@ -683,7 +680,7 @@ impl Resumption {
         }
     }
 
-    /// Lets the session `number` release what it has held back for the stanzas of its predecessor.
+    /// Ends the wait of the session `number` for its predecessor's stanzas, so it delivers what it held back.
     pub fn end_predecessor_wait(&self, number: SessionNumber) {
         if let Some(session) = self.current_or_former(number) {
             self.router.erasures.check_inherited_queue(&session);
@@ -783,7 +780,7 @@ impl Resumption {
             return false;
         }
         described.into_iter().for_each(|item| item.token.stored());
-        // a room that changes its node repeats messages; these ids let the successor drop the repetitions
+        // a room that moves to another node repeats messages; the successor drops them by these ids
         if let Some(mirror) = session.mirror() {
             mirror.add_dedup_ids(last.iter_mut().chain(&mut behind));
         }
@@ -812,8 +809,7 @@ impl Resumption {
         self.forward_late_stanzas(session.number, |former| &mut former.late);
     }
 
-    /// Waits until no node sends stanzas to a former session any more, and all that were sent have
-    /// arrived.
+    /// Waits until no node sends stanzas to a former session any more, and all that were sent have arrived.
     async fn wait_for_senders(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         let may_be_in_rooms = !session.sent_presence().directed_to.is_empty();
@@ -842,14 +838,13 @@ impl Resumption {
         if to.owner != self.router.me() && session.mirror().is_some_and(|it| it.copy(has_stanzas)) {
             let answer = cluster.call(AWAIT_COPY, to.owner, &to.number).await;
             if answer.is_err() {
-                // envelopes that came back from the lost node exist only here until the adopting node has
-                // them
+                // the successor's node is lost: only this node has the returned envelopes until the adoption
                 self.router.adoption.wait_until_known(to.owner).await;
                 cluster.barrier().await;
             }
         }
         cluster.remove_row(session.number);
-        // if the successor was lost with its node, this row has kept other nodes from reporting the loss
+        // if the successor was lost, other nodes sent no unavailable presence while this row existed
         if !cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
             if self.modules.sessions.successor_of(session).is_none() {
@@ -880,8 +875,7 @@ impl Resumption {
         });
         let is_message = |stanza: &Stanza| matches!(stanza.kind, Kind::Message(_));
         let was_copied = |item: &OutboxItem<DeliveryToken>| {
-            // the message was stored because no other client was connected, so no other client got
-            // a carbon copy
+            // a message in the mailbox has no carbon copies: it was stored because no client was connected
             match item.token.duty() {
                 Some(Duty::OfflineStore(_)) => return false,
                 Some(Duty::OfflineCopy(copy)) if copy.was_stored => return false,

@@ -1,4 +1,4 @@
-//! The events in which a chat room sends its stanzas to subscribers (ejabberd's MUC/Sub). No I/O.
+//! Builds and reads the events in which a room sends stanzas to its subscribers (ejabberd's MUC/Sub). No I/O.
 
 use bytes::Bytes;
 use jabiru_session_manager::description::Description;
@@ -14,7 +14,7 @@ use crate::archive::stanza_id::find_stanza_id;
 /// The common prefix of the node names in these events.
 pub const NODE_PREFIX: &str = "urn:xmpp:mucsub:nodes:";
 
-/// The payload of an event up to the end of [`NODE_PREFIX`].
+/// The beginning of every event's payload, up to and including [`NODE_PREFIX`].
 const START: &str =
     "<event xmlns='http://jabber.org/protocol/pubsub#event'><items node='urn:xmpp:mucsub:nodes:";
 
@@ -83,7 +83,7 @@ pub(crate) fn foreign_message_in(stanza: &Stanza) -> Option<Stanza> {
     is_news.then_some(message)
 }
 
-/// Gives an event, and the stanza inside it, the address of a subscriber.
+/// Returns `event` with `to` set to the subscriber `account`, also in the stanza inside the event.
 pub fn addressed(event: &Stanza, account: &BareJid) -> Stanza {
     let to = Element::new("a", CLIENT).attr("to", account.as_str()).to_bytes(CLIENT);
     let to = to.strip_prefix(b"<a").and_then(|to| to.strip_suffix(b"/>")).unwrap_or_default();
@@ -102,8 +102,8 @@ pub fn for_mailboxes(event: &Stanza) -> Stanza {
     Stanza { payload: [&event.payload, NO_ARCHIVE].concat().into(), ..event.clone() }
 }
 
-/// As [`addressed`], for a session of this server. Unless the event is [`for_mailboxes`], a hint keeps it out
-/// of the offline store, whatever becomes of the session: the room's archive has the message.
+/// Like [`addressed`], for a session of this server. Unless the event is marked by [`for_mailboxes`], adds a
+/// hint against offline storage, which is not needed because the room's archive has the message.
 pub fn for_session(event: &Stanza, account: &BareJid) -> Stanza {
     let event = addressed(event, account);
     if event.payload.ends_with(NO_ARCHIVE) {
@@ -124,7 +124,7 @@ pub fn stanza_id<'a>(children: &'a [Element], room: &BareJid) -> Option<&'a str>
     find_stanza_id(children, room.as_str())?.attribute("id")
 }
 
-/// Whether the message to all occupants with these children sets the subject (XEP-0045 §8.1).
+/// Whether a groupchat message with these children sets the room's subject (XEP-0045 §8.1).
 pub fn is_subject(children: &[Element]) -> bool {
     Description::of_children(children).sets_subject()
 }

@@ -1,6 +1,6 @@
-//! Tracks open choices: a thread has read the session table to choose the sessions for a stanza, but has not
-//! queued the stanza yet. A barrier covers only what is queued, and the system can suspend a thread at that
-//! point for longer than a barrier takes.
+//! Lets handovers and adoptions wait for *open choices*. A choice is open from when a thread reads the
+//! session table to choose a stanza's sessions until it has queued the stanza. A barrier covers only queued
+//! stanzas, and the operating system can suspend the thread in between for longer than a barrier takes.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ const COUNTERS: usize = 64;
 /// has returned to zero. Adding this constant increments the high bits.
 const IDLE_UNIT: u64 = 1 << 32;
 
-/// Pause between two looks at a counter. The waiter polls, because waking it would cost every stanza a lock.
+/// Pause between two polls of a counter. A wake-up instead of polling would cost every stanza a lock.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 static NEXT_COUNTER: AtomicUsize = AtomicUsize::new(0);
@@ -23,7 +23,7 @@ thread_local! {
     static OWN_COUNTER: usize = NEXT_COUNTER.fetch_add(1, Ordering::Relaxed) % COUNTERS;
 }
 
-/// Aligned so that no two threads write to the same cache line.
+/// A thread's counter of open choices, aligned so that no two counters share a cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Counter(AtomicU64);

@@ -42,20 +42,19 @@ pub struct RouteContext {
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
     pub has_waited: bool,
-    /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
-    /// same addresses may be waiting for that.
+    /// A guard that is kept until the nodes of the recipient's sessions have the stanza. Later stanzas
+    /// between the same addresses may be waiting for it to be dropped.
     pub transit: Transit,
-    /// Holds back the acknowledgement to a message's sender, who will not repeat the message once
-    /// acknowledged. Kept until each recipient session has the message in its copy, or on its node if it has
-    /// no copy. If the message goes to the offline store, also kept until it is stored.
+    /// A guard that delays the acknowledgement to a message's sender, who will not repeat an acknowledged
+    /// message. It is kept until each recipient session has the message in its copy, or on its node if it has
+    /// no copy. If the message goes to the offline store, the guard is also kept until it is stored.
     pub receipt: Transit,
-    /// If an event waits for the message's archive id, the archive sends that id here.
+    /// If a server event about this message waits for its archive id, the archive sends that id here.
     pub archive_id: Option<ArchiveIdSender>,
     /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
     pub is_queued: bool,
-    /// Whether the session that was to get the stanza has ended, or another node has found no session. A
-    /// message might then go to the mailbox even if a new session has its address, so as not to overtake
-    /// stored messages.
+    /// Whether the stanza's intended session has ended, or another node has found no session. A message might
+    /// then go to the mailbox even if a new session has its address, so as not to overtake stored messages.
     pub has_missed_session: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Carries out the commands of operators for the sessions of this node: closes them, sends them an
-//! announcement, or tells their addresses. `session_manager/all_nodes` sends these commands.
+//! Carries out operators' commands for the sessions of this node: closes them, sends them an announcement, or
+//! lists their addresses. `session_manager/all_nodes` sends these commands.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::Router;
 use crate::accounts::removal::announcement::AccountEndRequest;
 use crate::extension::Effect;
 
-/// The two kinds of requests that share the topic of [`KICK`], not yet decoded.
+/// Receives the topic of [`KICK`] as raw bytes, because `AccountEndRequest` uses the same topic.
 const KICK_OR_ACCOUNT_END: Service<Bytes, Bytes> =
     Service::new(KICK.topic(), "end of sessions or accounts", Codec::BYTES, Codec::BYTES);
 

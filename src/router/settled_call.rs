@@ -1,4 +1,4 @@
-//! Recognises the messages (steps) of a call after which all devices of an account must stop ringing. No I/O.
+//! Recognises the messages that stop a voice or video call ringing on all devices of an account. No I/O.
 
 use std::sync::LazyLock;
 
@@ -12,7 +12,7 @@ use memchr::memmem::Finder;
 
 use crate::preview::Preview;
 
-/// Built once, because every message is searched.
+/// Finders for the namespaces of calls. They are built once, because every message is searched for them.
 static NAMESPACES: LazyLock<[Finder<'static>; 2]> =
     LazyLock::new(|| [CALLS, CALL_INVITES].map(Finder::new));
 
@@ -20,9 +20,9 @@ static NAMESPACES: LazyLock<[Finder<'static>; 2]> =
 #[derive(Debug)]
 pub struct SettledCall {
     id: String,
-    /// `None` if the step is addressed to the account's own devices.
+    /// The other party. `None` if the message that settles the call goes to the account's own devices.
     caller: Option<BareJid>,
-    /// The sender of the step.
+    /// The sender of the message that settles the call.
     pub by: Jid,
 }
 
@@ -33,7 +33,7 @@ impl SettledCall {
             && NAMESPACES.iter().any(|namespace| may_hold(&message.payload, namespace))
     }
 
-    /// The call that a message from or to `account` settles.
+    /// Returns the call that `message`, from or to `account`, takes, rejects or finishes.
     pub fn of(message: &Stanza, account: &BareJid) -> Option<Self> {
         let by = message.from.as_ref().filter(|_| Self::may_be_in(message))?;
         let is_own = by.bare_str() == account.as_str();
@@ -47,7 +47,7 @@ impl SettledCall {
         Some(Self { id: step.attribute("id")?.to_owned(), caller, by: by.clone() })
     }
 
-    /// Whether this is the call that `ring` announces.
+    /// Whether `ring` is the preview that made a device ring for this call.
     pub fn is_announced_by(&self, ring: &Preview) -> bool {
         let from = ring.from.as_ref().map(Jid::bare_str);
         ring.call_id.as_deref() == Some(&self.id)

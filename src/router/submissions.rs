@@ -17,8 +17,8 @@ use crate::route_context::RouteContext;
 /// and delivered. The returned `Submission` records what this node does with the message, so it is best to
 /// call this on the recipient's home node.
 ///
-/// If `is_repeated`, the message may have been sent before with the same `dedup_id`, and archives
-/// and sessions that have it do not get it again.
+/// If `is_repeated` is set, the message may have been sent before with the same `dedup_id`. Archives and
+/// sessions that have it then do not get it again.
 pub fn submit(
     router: &Router,
     message: Stanza,

@@ -15,15 +15,15 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Maximum number of accounts. Further ones are dropped, with a warning. This is an unmeasured default.
+/// Maximum number of noted accounts. Further ones are dropped, with a warning. This is an unmeasured default.
 const ACCOUNTS_MAX: usize = 50_000;
 
-/// Maximum total size of the recorded farewells. Farewells that are neither from nor to a noted account can
-/// fill only half of it. At the limit, the newest are dropped with a warning, because clients are less likely
-/// to have seen their sessions. This is an unmeasured default.
+/// Maximum total size of the recorded farewells (unavailable presence). Those neither from nor to a noted
+/// account can fill only half of it. At the limit, the newest are dropped with a warning, because clients are
+/// least likely to have seen those sessions as available. This is an unmeasured default.
 const FAREWELL_BYTES_MAX: usize = 8 << 20;
 
-/// Repeats the read of an account's rows that has failed.
+/// A function that reads an account's rows again after a failed read, to test whether they are readable.
 pub type RowsRead = fn(&Arc<DurableTables>, &BareJid) -> Result<(), StoreError>;
 
 /// Unavailable presence that was held back: its sender, and its recipient or `None` for a broadcast. It must
@@ -55,7 +55,7 @@ pub(crate) struct Omissions {
 #[derive(Debug, Default)]
 pub(crate) struct UnreadState {
     pub(crate) omissions: Omissions,
-    /// The failed read of each noted account. It is removed while the account's omissions are being sent.
+    /// For each noted account, the read that failed. An entry is removed while its omissions are being sent.
     pub(crate) reads: BTreeMap<BareJid, RowsRead>,
     farewell_bytes: usize,
     overflow_warning: LogRateLimiter,
@@ -82,8 +82,7 @@ impl UnreadRows {
         self.0.borrow().omissions.accounts.is_empty()
     }
 
-    /// Notes an account whose `read` has failed. Returns `true` if it was added and had no pending read
-    /// before.
+    /// Notes an account whose `read` has failed. Returns `true` if this adds the account to `reads`.
     pub(crate) fn insert(&self, account: &BareJid, since: u64, read: RowsRead) -> bool {
         self.0.send_if_modified(|state| {
             let accounts = &mut state.omissions.accounts;
@@ -116,8 +115,8 @@ impl UnreadRows {
         self.keep(farewells, false);
     }
 
-    /// Like `keep_farewells`, but also keeps all broadcasts if one of `viewers` belongs to a noted account,
-    /// because the contacts of that account are unknown.
+    /// Like `keep_farewells`. If one of `viewers` belongs to a noted account, also keeps all broadcast
+    /// farewells, because that account's roster is unreadable and any sender might be its contact.
     pub(crate) fn keep_farewells_for(
         &self,
         viewers: &[Arc<BoundSession>],
@@ -170,8 +169,7 @@ impl UnreadRows {
         self.keep(omissions.farewells, true);
     }
 
-    /// Returns the omissions of the accounts that can be read again. They stay recorded until
-    /// [`Self::finish`].
+    /// Returns the omissions of the `readable` accounts. They stay recorded until [`Self::finish`].
     pub(crate) fn begin(&self, readable: &BTreeSet<BareJid>) -> Omissions {
         let mut due = Omissions::default();
         self.0.send_modify(|state| {

@@ -133,8 +133,7 @@ impl RoomHandler<'_> {
             return if is_request { Err(StanzaCondition::ItemNotFound.into()) } else { Ok(()) };
         };
         let (jids, id) = match is_request {
-            // an answer is sent to all sessions of the recipient: only the session that has sent
-            // the request recognises the id
+            // an answer goes to all of the recipient's sessions; only the one that asked recognises the id
             false => (recipient.jids(), id),
             true if *ns == *VCARD || asks_for_items(stanza) => {
                 let id = id.map(|id| add_nick_to_id(nick, &id).into());
@@ -162,8 +161,8 @@ fn asks_for_items(request: &Stanza) -> bool {
             .is_ok_and(|pubsub| pubsub.find("items", PUBSUB).is_some())
 }
 
-/// The payload of a result with items of a PEP node, without their `publisher`, which is a real
-/// address. `None` for any other stanza.
+/// Returns the payload of an IQ result with PEP items, without the `publisher` attributes, which would reveal
+/// real addresses. Returns `None` for any other stanza.
 fn without_publishers(result: &Stanza) -> Option<Bytes> {
     memchr::memmem::find(&result.payload, b"publisher")
         .filter(|_| result.kind == Kind::Iq(IqType::Result))?;

@@ -24,12 +24,11 @@ use crate::state::RoomState;
 use crate::state::step::{RemovedOccupant, RoomChange, RoomOutput, RoomRecipients};
 
 impl RoomState {
-    /// Closes (destroys) the room. It removes all occupants and clears `is_persistent`, so the room
-    /// ceases to exist. `destroy` is the element that tells the occupants why the room is closed
-    /// and which room replaces it.
+    /// Closes (destroys) the room: removes all occupants and clears `is_persistent`, so the room ceases to
+    /// exist. The element `destroy` tells the occupants why the room is closed and which room replaces it.
     ///
-    /// Returns the notification for the occupants, or `None` if the room was empty. Also returns
-    /// the list of changes, which have already been applied to `self`.
+    /// Returns the notification for the occupants, or `None` if the room was empty. Also returns the list of
+    /// changes, which have already been applied to `self`.
     pub(crate) fn close(&mut self, destroy: Element) -> (Option<RoomOutput>, Vec<RoomChange>) {
         let occupants = self.occupants().map(|occupant| RemovedOccupant {
             address: occupant.address.clone(),
@@ -81,8 +80,8 @@ impl RoomHandler<'_> {
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(self.state.founder, old_options, &options);
                 let subscriptions = self.plan_endings(&[], (&settings, &options), &mut changes);
-                // a merge with a namesake needs to know whether an owner has opened the room; the first
-                // configuration of a room without messages does not count
+                // Records whether an owner has made a private room open, which a merge with a namesake needs
+                // to know. The first configuration of a room without messages does not count.
                 if settings.is_private() != self.state.stored.settings.is_private()
                     && (self.state.locked_since.is_none() || !self.state.history.is_empty())
                 {
@@ -96,9 +95,9 @@ impl RoomHandler<'_> {
                 let is_same = settings == self.state.stored.settings
                     && options == *old_options
                     && (choice.is_none() || choice == before);
-                // fields that the sender means to set are written even if unchanged (`must_restate`). An
-                // operator means each field that it sends. A client always sends all fields, so it means them
-                // only if it changes none
+                // If this node's rows may be stale, the fields that the sender intends to set are written
+                // even if unchanged. An operator intends each field that it sends. A client always sends all
+                // fields, so it counts as intending them only if it changes none.
                 let restates = (is_same || self.origin == Origin::Operator)
                     && settings.is_persistent
                     && self.access.must_restate();
@@ -180,7 +179,7 @@ impl RoomHandler<'_> {
         let (password, reason) = (text("password"), text("reason"));
         SETTING_LIMIT.check(password.as_ref().map_or(0, String::len))?;
         REASON_LIMIT.check_text(reason.as_deref())?;
-        // an invalid address of the successor is ignored
+        // `jid` names the room that replaces this one, and is ignored if it is invalid
         let successor = request.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
         let mut destroy = Element::new("destroy", MUC_USER);
         if let Some(jid) = &successor {

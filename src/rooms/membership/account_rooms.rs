@@ -1,7 +1,8 @@
-//! Finds the persistent rooms of an account, by the store's index.
+//! Finds the persistent rooms of an account, by searching the rooms' tables for the account's address.
 //!
-//! The table `ACCOUNT_ROOMS` also lists an account's rooms, for the search for departed guests and the list
-//! of conversations. A room's home node updates that table when affiliations change.
+//! Also maintains the table `ACCOUNT_ROOMS`, which lists the rooms of each account. A room's home node
+//! updates it when affiliations change. It is read to list an account's conversations, and to find guests
+//! (XEP-0175) who have logged out, so that their rights in rooms can be removed.
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use jabiru_accounts::guests::is_guest;
@@ -28,14 +29,15 @@ const PARALLEL_MAX: usize = 256;
 const UNCHECKED_MAX: usize = 100;
 
 impl StoredRoom {
-    /// The accounts and domains in the room's own row that are at least members.
+    /// The accounts and domains that are members, admins or owners, without those in the table `MEMBERS`.
     pub(crate) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let entries = self.affiliations.iter();
         entries.filter(|(_, entry)| entry.affiliation >= Affiliation::Member).map(|(jid, _)| jid)
     }
 }
 
-/// The persistent rooms with which `account` might have an affiliation, ordered by address, from `from` on.
+/// Returns the persistent rooms with which `account` might have an affiliation, ordered by address. Skips the
+/// addresses that sort before `from`.
 pub async fn rooms_naming(
     modules: &Modules,
     account: &BareJid,
@@ -130,8 +132,8 @@ pub async fn is_kept_out(
     Ok(!stored.settings.admits(affiliation))
 }
 
-/// The rooms that have a subscriber row for `account`, ordered by address. Reads only the index: call
-/// [`standing`] to check that a subscription is valid.
+/// The rooms that have a subscriber row for `account`, ordered by address. The rows themselves are not read:
+/// call [`standing`] to check that a subscription is valid.
 ///
 /// # Errors
 /// [`StoreError`].

@@ -1,5 +1,5 @@
-//! Decides which messages for an absent account reach the offline store. The account may have no offline
-//! store, and each message is charged to the budget of its sender.
+//! Decides which messages for an offline account are stored. None are if the configuration gives the account
+//! no offline store. Otherwise each message is charged to its sender's storage budget.
 
 use std::borrow::Cow;
 
@@ -43,8 +43,8 @@ impl OfflineMessages {
         messages: &mut UnstoredMessages,
     ) -> SenderCharges {
         let config = self.modules.settings::<Config>(account.domain());
-        // an account without an offline store still uses it while it has a session: the messages of a
-        // sleeping session must survive the loss of its nodes
+        // Even if the account is configured to have no offline store, its messages are stored while it has a
+        // session. A sleeping session's messages must survive the loss of its node and its backup node.
         if includes(&config.without_offline_store, account.as_jid())
             && self.modules.sessions.of(account.as_str()).is_empty()
         {
@@ -76,9 +76,9 @@ impl OfflineMessages {
         SenderCharges(charges)
     }
 
-    /// Charges `payer` for a message. Messages for dormant accounts might never be fetched, so they cannot
-    /// use the budget's reserve. A bot whose budget is full of such messages can thus still write to active
-    /// accounts.
+    /// Charges `payer` for a message to `account`. The reserve of the payer's budget is not used for a
+    /// dormant account, which might never fetch the message. So a bot that has filled its budget with such
+    /// messages can still write to active accounts.
     async fn charge(
         &self,
         payer: &Payer,
@@ -118,8 +118,8 @@ impl OfflineMessages {
     fn payer_of(&self, message: &Stanza) -> Option<Payer> {
         let from = message.from.as_ref()?;
         if self.modules.muc_domains.contains(from.domain()) {
-            // Only invitations have a payer here. A private message comes from an occupant's address and can
-            // have any content, so it does not count as an invitation.
+            // Of the messages from rooms, only invitations are charged. A private message (`from` has a
+            // resource) never counts as an invitation, because an occupant can put any element into it.
             let elements = message.elements().ok().filter(|_| from.resource().is_none())?;
             let x = elements.iter().find(|element| element.is("x", MUC_USER));
             let inviter = match x.and_then(|x| x.find("invite", MUC_USER)) {
@@ -129,7 +129,7 @@ impl OfflineMessages {
             };
             return Some(Payer::new(&inviter, Purpose::Messages));
         }
-        // a message from a local bare address is an event from the server, for which its publisher has paid
+        // a message from a local bare JID is an event (as of PEP), whose publisher was already charged
         let is_of_server = from.resource().is_none() && self.modules.serves(from.domain());
         let exempt = &self.modules.settings::<ArchiveConfig>(from.domain()).exempt;
         (!is_of_server && !includes(exempt, from)).then(|| Payer::new(from, Purpose::Messages))

@@ -1,10 +1,10 @@
-//! Copies messages from a session's queue to the mailbox, so that no sender waits for a client. A message is
-//! copied in three cases:
+//! Copies messages from a session's queue to the mailbox, so that their senders get an acknowledgement
+//! without waiting for the recipient's client. A message is copied in three cases:
 //!
-//! - The client's acknowledgement is overdue, and the sender still waits for its confirmation.
+//! - The client's acknowledgement is overdue, and the sender is still waiting.
 //! - The account's last device falls asleep (`queues`).
-//! - The session's copy has a chat message, but the client is very late. The message must survive the loss of
-//!   both nodes, and not every client reads archives.
+//! - The client is very late in acknowledging a chat message that the session's backup node already has. The
+//!   message must survive the loss of both nodes, and not every client reads archives.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,13 +30,12 @@ use crate::archive::stanza_id::has_stanza_id;
 use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
-/// Number of unacknowledged envelopes from all nodes above which no envelope waits for a client, even if the
-/// mailbox has refused its message.
+/// An envelope whose message the mailbox has refused is acknowledged only after the client has the message.
+/// If this node owes more acknowledgements than this, it acknowledges such an envelope at once.
 ///
-/// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list
-/// of unprocessed ones. Slow clients could make that list long, and so delay all later acknowledgements.
-/// The value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in
-/// `cluster/core/inbound`).
+/// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list of
+/// unprocessed ones. Slow clients could make that list long, and so delay all later acknowledgements. The
+/// value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in `cluster/core/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
 /// If archives are off, a message in a session's copy is stored after this many checks have found it
@@ -54,8 +53,9 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
-    /// Releases the clients and nodes that still wait for `items`, whose acknowledgement is overdue. Returns
-    /// `false` if another call is needed: for the remaining items, or to repeat a failed request for copies.
+    /// Stops senders from waiting for `items`, which the client of `session` is late to acknowledge. Messages
+    /// are copied to the mailbox for this. Returns `false` if the caller must call again, because some items
+    /// have to wait longer or a request to store copies may have failed.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -74,7 +74,7 @@ impl OfflineMessages {
                 continue;
             }
             if let Some(duty) = self.mirrored_archived(item) {
-                // the stanza is parsed only once, when the count reaches the limit
+                // `==` below, so that `is_worth_storing` parses the stanza only once
                 let count = duty.note_overdue();
                 is_done &= count >= ARCHIVED_OVERDUE_COUNT_MAX;
                 if count == ARCHIVED_OVERDUE_COUNT_MAX && is_worth_storing(item) {
@@ -105,8 +105,8 @@ impl OfflineMessages {
         is_done
     }
 
-    /// The duty of `item` if archives are off, and `item` is a message that was confirmed to its sender only
-    /// because the session's copy has it. A sender on this node gets no such confirmation.
+    /// Returns the duty of `item` if archives are off and the message was confirmed to its sender only
+    /// because the session's backup node has it. A sender on this node gets no such confirmation.
     fn mirrored_text<'a>(
         &self,
         session: &BoundSession,
@@ -120,7 +120,7 @@ impl OfflineMessages {
         is_text.then_some(duty)
     }
 
-    /// The duty of `item` if archives are on, and no sender waits for it any more.
+    /// Returns the duty of `item` if archives are on and no sender waits for the stanza any more.
     fn mirrored_archived<'a>(
         &self,
         item: &'a OutboxItem<DeliveryToken>,
@@ -144,7 +144,7 @@ impl OfflineMessages {
         let mut token = std::mem::take(&mut item.token);
         let dedup_id = token.dedup_id().unwrap_or_else(DedupId::random);
         if let Some(Duty::OfflineCopy(copy)) = token.duty() {
-            // the message has an earlier copy, and it is unknown whether that copy was stored
+            // an earlier request to store this message has no known result: the new copy takes over its token
             let original_token = copy.take_token();
             token.stored();
             token = original_token;
@@ -261,7 +261,7 @@ impl OfflineMessages {
         if stored.times.iter().any(|time| *time != 0) {
             self.router.erasures.note_stored(account, stanzas.iter());
             let place = WaitingPlace::OfflineStore;
-            // with a `holder`, the archive has already reported the archived messages to the extensions
+            // if a session (`holder`) has the messages, the archive has already reported the archived ones
             let is_unreported =
                 |stanza: &&Stanza| request.holder.is_none() || !has_stanza_id(stanza, account);
             self.router.hooks.report_waiting_messages(account, place, &Transit::default, || {

@@ -1,6 +1,5 @@
-//! Routes the messages in session copies that are not adopted. These are the copies of sessions that had just
-//! ended when their node was lost (`session_manager/copy/ended_copies`), and of sessions that were lost while
-//! other nodes had given this node up.
+//! Routes the messages in session copies that are not adopted. Such a session had just ended when its node
+//! was lost (`session_manager/copy/ended_copies`), or was lost while other nodes had given this node up.
 
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::copy::SessionCopy;
@@ -12,7 +11,7 @@ use super::OfflineMessages;
 use super::copies::is_worth_storing;
 
 impl OfflineMessages {
-    /// Routes the messages in the copy of a session without a row, unless a successor has them.
+    /// Routes the messages in the copy of an ended session again, unless a successor continues its stream.
     pub fn route_messages_of(&self, copy: &SessionCopy) {
         let Some(ended) = SessionDescription::in_copy(copy) else { return };
         let jid = ended.state.jid.as_jid();

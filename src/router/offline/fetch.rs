@@ -1,12 +1,12 @@
 //! Brings messages from the mailbox to sessions of this node, and tells sessions to fetch them.
 //!
-//! A session fetches when it begins to accept messages, when it has come to this node without its client, and
-//! when the mailbox has got messages that the session has not. A resumption causes no fetch.
+//! A session fetches when it begins to accept messages, when it has moved to this node without its client,
+//! and when the mailbox has received messages that the session lacks. A resumption causes no fetch.
 //!
-//! During a fetch, new messages wait up to 11 s for a mailbox that does not answer, so that another node can
-//! replace a home node whose disk hangs. With a database or a single node, they wait 3 s. After a split,
-//! stored messages wait for the rows of the other side: up to 10 s, or 30 s while rows arrive. Messages whose
-//! rows come later are delivered out of order.
+//! During a fetch, the session holds back new messages. If the home node does not answer, it does so for up
+//! to 11 s, so that another node can replace a home node whose disk hangs; with a database or a single node,
+//! for 3 s. After a split, a fetch waits for the mailbox rows of the other side: up to 10 s, or 30 s while
+//! rows keep arriving. Messages whose rows come later are delivered out of order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,14 +44,13 @@ use crate::session_ref;
 pub(super) const OFFER: Service<Box<str>, ()> =
     Service::new(75, "offer of offline messages", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Asks the node of a successor to make the fetch that its predecessor has not finished.
+/// After a handover, asks the successor's node to fetch the offline messages in place of the predecessor.
 pub(super) const FETCH: Service<SessionNumber, ()> =
     Service::new(78, "offline messages of a former session", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
 
-/// Maximum number of attempts to fetch messages from a home node that does not answer. Together
-/// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
-/// node.
+/// Maximum number of attempts to fetch messages from a home node that does not answer. With the pauses
+/// between them, the attempts take longer than the cluster needs to detect a lost node.
 const TRIES_MAX: u32 = 10;
 
 /// Number of attempts during which new messages are held back if the home node does not answer. The last
@@ -66,8 +65,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl OfflineMessages {
-    /// Handles changes to the session table at the home node. A session that begins to accept messages
-    /// is offered those that were stored while its row was on the way.
+    /// Handles changes to the session table. When a remote session begins to accept messages, its home node
+    /// asks for a fetch, because it may have stored messages before it learned of the change.
     pub(crate) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes.iter().filter(|change| change.owner != self.router.me()) {
             let Some(EphemeralRow::Session(row)) = &change.new else { continue };
@@ -126,8 +125,8 @@ impl OfflineMessages {
             || self.is_home_node_of(account)
     }
 
-    /// Whether a `chosen` session would get `message` before the stored messages, which wait for the
-    /// session's first presence. Also `true` if only the home node knows whether messages are stored.
+    /// Whether `message` would overtake offline messages at a `chosen` session that has not sent its first
+    /// presence, and so has not fetched them. If this node cannot see the mailbox, it assumes there are some.
     pub(crate) fn would_pass_stored(
         &self,
         message: &Stanza,
@@ -194,7 +193,7 @@ impl OfflineMessages {
     fn leave_to_successor(&self, number: SessionNumber) {
         if let Some(to) = self.router.resumption.successor_of(number) {
             let asked = self.modules.cluster.call(FETCH, to.owner, &to.number);
-            // if that node is lost, the adopted session fetches
+            // no retry: if the successor's node is lost, the session fetches after its adoption
             spawn(async move {
                 let _ = asked.await;
             });
@@ -210,7 +209,7 @@ impl OfflineMessages {
         let number = session.number;
         let hold = session.holds().hold_messages();
         let job = async move {
-            // a handover or a round brings all messages in order; fetching first would send some ahead
+            // a handover or a round of catching up delivers in order, and a fetch must not overtake it
             this.router.resumption.wait_for_handover(number).await;
             this.router.catch_up.wait_for_session(number).await;
             this.fetch_pages(&account, number, home, hold).await;
@@ -271,7 +270,7 @@ impl OfflineMessages {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };
-            // nodes have met since the fetch began: waits for their round, and requests the page again
+            // a split has ended since the fetch began: catches up first, then requests the page again
             let awaits_round = |it: Arc<BoundSession>| it.stream.awaited_round().is_some();
             if !page.messages.is_empty() && self.current_session(number).is_some_and(awaits_round) {
                 self.router.catch_up.wait_for_session(number).await;
@@ -332,8 +331,8 @@ impl OfflineMessages {
         }
         let known = session.known_id(dedup_id);
         let is_suspended = session.stream.suspension().is_some();
-        // The session's outbox has this message already. It also stays in the mailbox if no client is
-        // connected to take it, or if the outbox has only its carbon copy, which would not be stored again.
+        // Skips a message that is already in the session's outbox, and leaves it in the mailbox, if no client
+        // is connected. The same if the outbox has only its carbon copy, which would not be stored again.
         if known.is_some_and(|id| (is_suspended || id != dedup_id) && session.is_queued(id)) {
             return Ok(());
         }
@@ -363,14 +362,14 @@ impl OfflineMessages {
         if known.is_none() {
             self.share_stored(session, &message, dedup_id);
         }
-        // if the session has had the message, `write_to` drops it, and that removes it from the mailbox
+        // `write_to` drops a duplicate as if it were delivered, which removes it from the mailbox
         let token = DeliveryToken::new(Duty::OfflineStore(delivery));
         let item = OutboxItem::new(message, token);
         self.modules.sessions.write_to(session, item, known.or(Some(dedup_id))).map(drop)
     }
 
-    /// Hands out stored messages to a session. The request passes the account queue, so that the
-    /// answer includes the messages of earlier jobs.
+    /// Answers a session's request for a page of stored messages. The request goes through the account queue,
+    /// so that the answer includes the messages that earlier jobs store.
     pub(super) fn answer_page_request(
         self: Arc<Self>,
         request: OfflinePageRequest,
@@ -379,7 +378,7 @@ impl OfflineMessages {
         let Ok(account) = BareJid::parse(&request.account) else { return };
         self.router.hooks.report_connected_session(&account, request.session_ref);
         let sessions = Arc::clone(&self.modules.sessions);
-        // copies are reserved for their `holder` only while it is connected; then other sessions get them
+        // an offline copy is reserved for the session that has the original, but only while it is connected
         let is_connected = move |account: &str, holder: SessionRef| {
             let entries = sessions.of(account);
             entries
@@ -402,8 +401,8 @@ impl OfflineMessages {
         });
     }
 
-    /// Removes delivered messages. The request passes the account queue, where the request to store
-    /// their copies may still wait.
+    /// Removes delivered messages from the mailbox. The removal goes through the account queue, so that it
+    /// cannot overtake a request to store copies of these messages.
     pub(super) fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
         let account = String::from_utf8_lossy(keys.first().map_or(&[], |key| owner_of(key)));
         let (account, offline) = (account.into_owned(), Arc::clone(&self.modules.offline));

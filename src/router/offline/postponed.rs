@@ -37,7 +37,7 @@ pub(super) fn bytes_of(stanza: &Stanza) -> usize {
 }
 
 impl PostponedMessages {
-    /// Keeps the messages of an account. Returns those above the limits.
+    /// Keeps `messages` for another attempt to store them. Returns the messages that exceed the size limits.
     pub(super) fn keep(
         &mut self,
         account: &BareJid,
@@ -63,7 +63,7 @@ impl PostponedMessages {
         messages
     }
 
-    /// Whether the account waits for another try.
+    /// Whether another attempt to store messages for `account` is pending.
     pub(super) fn has(&self, account: &BareJid) -> bool {
         self.accounts.contains_key(account)
     }

@@ -1,8 +1,8 @@
-//! Messages that are in the queue of a session and in the mailbox.
+//! Handles messages that are both in the queue of a session and in the mailbox.
 //!
-//! A sleeping session gets its messages like any other, so its queue is complete and in order. If no
-//! device of the account is connected, the mailbox gets them too, for a new login and for the loss of
-//! the session. The first acknowledgement of any device removes them there.
+//! A sleeping session gets its messages like any other session, so its queue is complete and in order. If no
+//! device of the account is connected, the mailbox gets the messages too, in case a device logs in anew or
+//! the session is lost. A message is removed from the mailbox as soon as any device acknowledges it.
 
 use std::collections::HashSet;
 use std::time::SystemTime;
@@ -38,7 +38,7 @@ use crate::{Router, session_ref};
 
 impl OfflineMessages {
     /// Sends a message to the `chosen` sleeping sessions and to the mailbox, and its carbon `copies` to the
-    /// other sessions. Only the mailbox confirms or refuses the message.
+    /// other sessions. Whether the sender gets a confirmation or an error depends only on the mailbox.
     pub(crate) fn queue_and_store(
         &self,
         message: Stanza,
@@ -132,8 +132,8 @@ impl OfflineMessages {
         }
     }
 
-    /// Queues a message of the mailbox for the sessions in `to` that are on this node. The token `sender`
-    /// ends when their backup nodes have the message.
+    /// Queues a message, which the mailbox also has, for the sessions in `to` that are on this node. The
+    /// token `sender` ends when the backup nodes of these sessions have the message.
     pub(crate) fn write_stored(
         &self,
         to: &[SessionRef],
@@ -172,7 +172,7 @@ impl OfflineMessages {
         sender.forwarded();
     }
 
-    /// Takes messages that the mailbox has refused or deleted out of the queue of a sleeping session.
+    /// Removes from a sleeping session's queue the messages that the mailbox has refused or deleted.
     pub(super) async fn withdraw(&self, number: SessionNumber, dedup_ids: Vec<EncodedId>) {
         let Some(session) = self.modules.sessions.local(number) else { return };
         let dedup_ids: HashSet<DedupId> =
@@ -205,15 +205,15 @@ impl OfflineMessages {
         DeliveryToken::new(Duty::OfflineCopy(copy))
     }
 
-    /// Applies [`Self::token_of_uncertain`] to a stanza of a session that has slept.
+    /// Replaces the token of `item`, a queued stanza of a sleeping session, with `token_of_uncertain`.
     pub fn mark_uncertain(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
         let token = std::mem::take(&mut item.token);
         item.token = self.token_of_uncertain(session, &item.bytes, token.dedup_id(), token);
     }
 
-    /// Marks a session as disconnected, and releases the senders of its stanzas: the queued ones, and
-    /// the unacknowledged ones in `window`. If the account has no connected device, the mailbox gets
-    /// the messages.
+    /// Marks a session as disconnected. Senders stop waiting for its queued stanzas, and for the
+    /// unacknowledged ones in `window`. If the account has no connected device, the messages among them go to
+    /// the mailbox.
     ///
     /// Sessions that were bound after `since` do not count as connected, because they lack the messages. If
     /// `session` is marked as disconnected already, it has come from another node, which has stored its
@@ -290,7 +290,7 @@ impl OfflineMessages {
 }
 
 /// Whether `stanza` is the carbon copy of a message that the client has fetched from its archive. Such a copy
-/// is dropped: a round of catching up leaves its message out, so the copy could arrive behind later messages.
+/// is dropped. Catching up skips fetched messages, so nothing would keep the copy ahead of later messages.
 fn is_copy_of_fetched(session: &BoundSession, stanza: &[u8], dedup_id: DedupId) -> bool {
     let account = session.jid.as_jid().bare_str().as_bytes();
     written_attribute(stanza, b" from='") == account

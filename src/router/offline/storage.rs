@@ -31,9 +31,8 @@ use crate::archive::id::ArchiveId;
 use crate::archive::stanza_id::{has_stanza_id, stanza_id_of};
 use crate::route_context::RouteContext;
 
-/// Maximum number of messages for one account that may be waiting to be stored. Further messages
-/// are returned to their senders, who may try again. This is an unmeasured default, equal to the
-/// default number of messages that the offline store keeps for one account.
+/// Maximum number of messages for one account that wait to be stored. Further messages are returned to their
+/// senders, who may try again. Unmeasured default, equal to the default capacity of a mailbox.
 const UNSTORED_MAX: usize = 1_000;
 
 /// A guard for the task that stores an account's messages. If the task fails, the guard drops the
@@ -180,8 +179,9 @@ impl OfflineMessages {
         }
     }
 
-    /// Drops the messages that a session has returned undelivered, and that were deleted from the archive
-    /// meanwhile. The mailbox may still have a copy of such a message, so the sessions are told to fetch.
+    /// Drops the messages that a session could not deliver, if they were deleted from the archive meanwhile.
+    /// Then tells the account's sessions to fetch, because the mailbox may still have a copy of such a
+    /// message.
     async fn leave_out_erased(&self, account: &BareJid, messages: &mut UnstoredMessages) {
         let archive = Arc::clone(self.router.archive());
         let ids: Vec<ArchiveId> = messages
@@ -225,14 +225,14 @@ impl OfflineMessages {
         })
     }
 
-    /// The time of a message in the archive of `account`.
+    /// Returns the time in microseconds at which `message` was stored in the archive of `account`.
     fn archived_at(&self, message: &Stanza, account: &BareJid) -> Option<u64> {
-        // without archives, a `<stanza-id/>` that the sender has forged is not removed, so none is trusted
+        // without archives, the server does not remove forged `<stanza-id/>` elements, so it trusts none
         let id = self.router.archive().is_on().then(|| stanza_id_of(message, account))??;
         Some(id.micros)
     }
 
-    /// Keeps messages that could not be stored for another try. Must run in the account's queue.
+    /// Keeps messages whose write has failed, and retries the write later. Must run in the account queue.
     fn postpone(&self, account: &BareJid, mut messages: UnstoredMessages, error: ChangeError) {
         let may_pass = matches!(error, ChangeError::Store(_));
         let is_hopeless = |(stanza, _): &mut (Stanza, RouteContext)| {
@@ -257,8 +257,8 @@ impl OfflineMessages {
         self.return_messages(refused, error.into());
     }
 
-    /// Returns the postponed messages to those senders that will see the error. Tries to store the other
-    /// postponed messages, ahead of the messages that have arrived since.
+    /// Returns each postponed message with an error if its sender is there to see the error. Tries again to
+    /// store the others, ahead of the messages that have arrived since.
     async fn retry(self: Arc<Self>, account: BareJid) {
         let mut messages = self.postponed.lock().take(&account);
         let refused: UnstoredMessages =
@@ -296,9 +296,8 @@ impl OfflineMessages {
     }
 }
 
-/// Whether the sender of `stanza` may add a message to `unstored`, one account's queue of messages
-/// to be stored. Once the queue is half full, each sender is limited to a quarter of the queue's
-/// capacity ([`UNSTORED_MAX`]). So one sender cannot fill the queue.
+/// Whether `stanza` fits into `unstored`, one account's queue of messages to be stored. Once the queue is
+/// half full, each sender is limited to a quarter of [`UNSTORED_MAX`], so that one sender cannot fill it.
 fn has_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     fn sender(stanza: &Stanza) -> Option<&str> {
         stanza.from.as_ref().map(|from| from.bare_str())

@@ -1,9 +1,8 @@
-//! Directed presence to other servers and components, such as their rooms. All nodes know the recipients, so
-//! that the recipients get unavailable presence if the sending session is lost with its node (RFC 6121
-//! §4.6.3).
+//! Tracks directed presence to other servers and components, such as their rooms. All nodes know the
+//! recipients, so that these get unavailable presence if the session is lost with its node (RFC 6121 §4.6.3).
 //!
-//! While a node is silent, the recipients are told only after up to 16 minutes, because the client may still
-//! be in the room through that node, under the same address. The wait is limited, because no node can
+//! While a node is silent, the unavailable presence is delayed by up to 16 minutes, because the client may
+//! still be in the room through that node, under the same address. The delay is limited, because no node can
 //! distinguish a silent node from a dead one.
 
 use std::collections::BTreeSet;
@@ -26,21 +25,20 @@ use crate::im::presence::empty_presence;
 /// A session, and a recipient of its directed presence.
 type Direction = (FullJid, Jid);
 
-/// Tells a node that each session has sent its recipient available (`true`) or unavailable (`false`)
-/// presence.
+/// Tells a node that the listed sessions have sent available (`true`) or unavailable presence to recipients.
 const SHOWN: Service<(Vec<Direction>, bool), ()> =
     Service::new(231, "directed presence to other domains", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
 
-/// Maximum size of the recipients of all sessions of the cluster. Further ones are not told of a loss. This
-/// is an unmeasured default.
+/// Maximum memory for the recipients of all sessions of the cluster. Further recipients are not recorded, and
+/// get no unavailable presence if the session is lost with its node. This is an unmeasured default.
 const BYTES_MAX: usize = 96 << 20;
 
-/// Estimated memory of a direction besides its addresses.
+/// Estimated memory of a `Direction` besides its two addresses.
 const OVERHEAD_BYTES: usize = 128;
 
-/// After a loss, the oldest member tells the recipients at once. At this interval, each node looks for
-/// recipients that have not been told. This is an unmeasured default.
+/// When a node is lost, the oldest node at once sends unavailable presence for its sessions. In addition,
+/// each node checks at this interval for recipients that were missed. This is an unmeasured default.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The recipients at other domains to which the cluster's sessions have sent directed presence.
@@ -52,7 +50,7 @@ pub(super) struct ForeignRecipients {
 }
 
 impl ForeignRecipients {
-    /// Whether `session` has directed presence to an address with the bare JID of `other`.
+    /// Whether `session` has sent directed presence to an address with the bare JID of `other`.
     pub(super) fn has(&self, session: FullJid, other: &Jid) -> bool {
         let bare = other.bare_str();
         let first: Direction = (session, other.bare().into());
@@ -84,8 +82,8 @@ impl Presence {
         });
     }
 
-    /// Tells `node`, or all nodes if it is `None`, whether the foreign ones among `recipients` see `from` as
-    /// available.
+    /// Tells `node`, or all nodes if it is `None`, that the `recipients` at other domains see the session
+    /// `from` as available (`is_shown`), or no longer do.
     pub(super) fn announce_recipients<'a>(
         &self,
         (from, recipients): (&FullJid, impl IntoIterator<Item = &'a Jid>),

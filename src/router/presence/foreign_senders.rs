@@ -1,7 +1,6 @@
-//! Directed presence from other servers and components, such as that of their rooms. No probe can fetch it
-//! again. So the node where it enters and the recipient's node keep the latest stanza for each sender and
-//! recipient. After nodes were apart, a session gets the latest stanza that any node has, unless the session
-//! has got that stanza already.
+//! Keeps directed presence from other servers and components, such as that of their rooms, because no probe
+//! can fetch it again. The node where it enters and the recipient's node keep the latest stanza for each
+//! sender and recipient. After a split, a session gets the latest stanza that any node has, if it lacks it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +34,7 @@ const LATEST: Service<Duration, Vec<(Duration, Bytes)>> =
 /// an unmeasured default.
 const BYTES_MAX: usize = 16 << 20;
 
-/// From this size on, only presence that its recipient has asked for is kept.
+/// Once the kept stanzas have this size, new ones are kept only if `has_asked_for` is true for them.
 const CROWDED_BYTES: usize = BYTES_MAX / 2;
 
 /// Estimated memory of a kept stanza besides its bytes.
@@ -98,8 +97,7 @@ impl ForeignSenders {
         }
     }
 
-    /// Forgets the occupants of a room that `to` has left, because the room no longer tells `to` when they
-    /// leave.
+    /// Forgets the presence of the occupants of `room`: the user `to` has left, and gets no more updates.
     fn forget_room(&mut self, room: &str, to: &Jid) {
         let Some(senders) = self.latest.get_mut(to) else { return };
         for (_, kept) in senders.extract_if(.., |from, _| from.bare_str() == room) {
@@ -107,7 +105,8 @@ impl ForeignSenders {
         }
     }
 
-    /// Forgets the stanzas that were already old at the previous call. So a standstill expires none.
+    /// Forgets the stanzas that were older than `KEPT_TIME_MIN` at the previous call. Measuring from the
+    /// previous call keeps a standstill of this process from expiring all stanzas at once.
     fn prune(&mut self) {
         let previous = std::mem::replace(&mut self.pruned_at, Instant::now());
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
@@ -160,7 +159,7 @@ impl Presence {
         !self.modules.serves(jid.domain()) && !self.modules.muc_domains.contains(jid.domain())
     }
 
-    /// Whether the local user `to` is subscribed to `from`, or has directed presence to it, as to a room.
+    /// Whether the local user `to` is subscribed to `from`, or has sent it directed presence, as to a room.
     pub(super) fn has_asked_for(&self, to: &Jid, from: &Jid) -> bool {
         let is_shown = |session| self.foreign_recipients.lock().has(session, from);
         to.to_full().is_some_and(is_shown)
@@ -200,7 +199,8 @@ impl Presence {
         senders.insert((from, to), kept, are_needed, bytes_max);
     }
 
-    /// The latest stanzas of the last `time` for this node's accounts. `None` if a node has not answered.
+    /// Asks the nodes for the stanzas that they have kept within the last `time` for accounts with sessions
+    /// on this node. Returns the latest for each sender and recipient, or `None` if a node has not answered.
     pub(super) async fn fetch_foreign_presence(&self, time: Duration) -> Option<LatestPresence> {
         // ages count from the request, so that no stanza looks newer than it is and undoes a later one
         let asked_at = Instant::now();

@@ -55,13 +55,11 @@ use crate::unread_rows::{Omissions, read_contacts};
 pub struct Presence {
     router: RouterRef,
     modules: Arc<Modules>,
-    /// Nodes that wait for the presence of this node's sessions. This node sends the presence to
-    /// each of them as soon as it accepts that node as a cluster member.
+    /// Nodes that have asked for the presence of this node's sessions, and get it once they count as members.
     nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
     /// When this node has last asked each member for the presence of its sessions.
     asked_at: Mutex<BTreeMap<NodeId, Instant>>,
-    /// For each session that has just become available, the sessions with which it has exchanged
-    /// presence.
+    /// For each session that has just become available, the sessions with which it has exchanged presence.
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Wakes the connections that have presence of contacts to write.
     wakes: BeatWakes,
@@ -129,7 +127,7 @@ impl Presence {
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
         let contacts = self.modules.contacts.try_presence_contacts(&account);
-        // clients do not repeat presence after an error, so the contacts get it later
+        // a client does not repeat presence after an error, so `omissions` sends it to the contacts later
         let contacts = contacts.unwrap_or_else(|error| {
             self.modules.note_unread(&account, read_contacts, &error);
             self.router.bounce(stanza, error.into());
@@ -137,19 +135,18 @@ impl Presence {
         });
         let before = session.row().priority;
         let starts_receiving = priority >= 0 && before.is_none_or(|before| before < 0);
-        // new messages wait until the stored ones are fetched; the hold begins before other users
-        // see the session
+        // holds back new messages until the offline ones are fetched, starting before others see the session
         let hold = starts_receiving.then(|| session.holds().hold_messages());
         let held = session.stream.hold_latest_stanza();
         let is_resent = session.stream.is_resending();
         let (is_first, needs_probes) = {
             let mut sent_presence = session.sent_presence();
             let is_first = sent_presence.last.is_none();
-            // the first presence sends probes, and does so again if the client resends it: a lost node may
-            // have put it into the session's copy without sending them
+            // A session's first presence causes probes. So does the same presence resent after a resumption,
+            // because the lost node may have recorded it in the session's copy without sending the probes.
             let needs_probes = (sent_presence.last.as_ref())
                 .is_none_or(|last| is_resent && last.payload == stanza.payload);
-            // a slice would keep the connection's whole buffer alive, even while the session sleeps
+            // copies the bytes: a slice would keep the whole read buffer alive while the session sleeps
             let [extra, payload] =
                 [&stanza.extra, &stanza.payload].map(|it| Bytes::copy_from_slice(it));
             sent_presence.last = Some(Stanza { extra, payload, ..stanza.clone() });
@@ -239,7 +236,7 @@ impl Presence {
             && self.modules.sessions.successor_of(session).is_none()
         {
             let ended = ServerEvent::SessionEnded(&session.jid, session.row().bound);
-            // a lost event does no harm: the outbox of events compares its sessions with the live ones later
+            // a lost event does no harm: the listener later compares the sessions it knows with the live ones
             let _ = listener.take(ended, Transit::default());
         }
     }
@@ -374,8 +371,9 @@ impl Presence {
         }
     }
 
-    /// Whether the recipient of an available broadcast has lost its right to see it. Such a broadcast must be
-    /// dropped: if it has waited in a queue, it would arrive after the farewell that ended the subscription.
+    /// Whether `broadcast` is available presence that its recipient may no longer see. It must then be
+    /// dropped: after waiting in a queue, it could arrive behind the farewell that was sent when the
+    /// subscription ended.
     fn is_withdrawn(&self, broadcast: &Stanza) -> bool {
         let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
         broadcast.kind == Kind::Presence(PresenceType::Available)
@@ -398,7 +396,7 @@ impl Presence {
         self.router.order.send_in_order(pair, Way::Straight, stanza, context, next);
     }
 
-    /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
+    /// Sends broadcast presence to the account in its `to`. Used if it had to wait for an earlier stanza.
     fn send_to_account(&self, stanza: Stanza, mut context: RouteContext) {
         let Some(to) = stanza.to.clone().filter(|_| !self.is_withdrawn(&stanza)) else {
             return context.token.returned();
@@ -478,7 +476,7 @@ impl Presence {
         if is_unavailable && superseded.is_some_and(|from| self.is_replaced(sender, from)) {
             return;
         }
-        // the change is noted here too, because the sender's node may lose its notes (`separation/recent`)
+        // records the farewell for `separation/recent` here too: the sender's node may lose its own record
         if let Some(from) = from.as_ref().filter(|_| is_unavailable) {
             self.note_change(from.as_jid());
         }
@@ -526,9 +524,9 @@ impl Presence {
         }
     }
 
-    /// Whether a new login at another node than `node` has taken `jid`, and is available. The farewell of the
-    /// former session can arrive after the presence of the new session, and must not undo it. A row that
-    /// stays for a handover does not count as a new login.
+    /// Whether `jid` now belongs to an available session from a new login at a node other than `node`. The
+    /// old session's farewell can arrive after the new session's presence, and must not undo it. A session
+    /// whose row remains only for a handover does not count as a new login.
     fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().find(|entry| *entry.row.jid == *jid.as_str()).is_some_and(|latest| {

@@ -1,7 +1,6 @@
-//! Makes up for the presence and the events that a node has omitted while it could not read the rows of an
-//! account (`unread_rows`). When the node can read the rows again, the account's sessions are corrected as
-//! after a split, and the account's viewers get its present state. Until then, a second node has a copy of
-//! the list of omissions.
+//! Sends the presence and the events that a node has omitted while it could not read the rows of an account
+//! (`unread_rows`). When the rows are readable again, the account's sessions are corrected as after a split,
+//! and its viewers get its current presence. Until then, a second node has a copy of the list of omissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,11 +21,11 @@ use crate::extension::VisibleAccounts;
 use crate::im::presence::empty_presence;
 use crate::unread_rows::{Omissions, read_contacts};
 
-/// Asks a node to make up for these omissions if the caller is lost. They replace the caller's earlier list.
+/// Asks a node to keep a copy of the caller's list of omissions, and to act on it if the caller is lost.
 const KEEP: Service<Omissions, ()> =
     Service::new(232, "copy of omitted presence", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// Asks a node to correct its sessions. The answer says whether that is done.
+/// Asks a node to send its sessions the omitted presence and events. The answer is `true` if it has done so.
 const MAKE_UP: Service<Omissions, bool> =
     Service::new(233, "omitted presence and events", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10 * 60))
@@ -35,8 +34,8 @@ const MAKE_UP: Service<Omissions, bool> =
 /// The pauses before rows are read again. These are unmeasured defaults.
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// The longest pause between two corrections. A row that fails only now and then would otherwise flood
-/// the clients. This is an unmeasured default.
+/// The longest pause between two passes that send omitted presence. Without growing pauses, a row whose reads
+/// fail now and then would flood the clients with presence. This is an unmeasured default.
 const REST_MAX: Duration = Duration::from_secs(60);
 
 /// The least time between two updates of the second node's copy of the list of omissions.
@@ -139,7 +138,7 @@ impl Presence {
         }
     }
 
-    /// Returns whether all nodes have done their part.
+    /// Has all nodes send the omitted presence and events in `due`. Returns whether all have succeeded.
     async fn make_up(self: &Arc<Self>, due: &Omissions) -> bool {
         Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
         let this = Arc::clone(self);

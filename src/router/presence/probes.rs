@@ -1,6 +1,5 @@
-//! Presence probes (RFC 6121 §4.3), by which a new session fetches the presence of its contacts.
-//! When another node reconnects, this module also sends it the presence of this node's sessions
-//! again.
+//! Presence probes (RFC 6121 §4.3), by which a new session fetches the presence of its contacts. When another
+//! node reconnects, this module also sends it the presence of this node's sessions again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,7 +74,7 @@ impl Presence {
     /// the other session may have received or sent older presence.
     pub fn exchange_again(&self, session: &BoundSession) {
         self.note_merge(session);
-        // the other session's queue may have shown the lost sessions as available again
+        // the queue taken over in the merge may have shown the client lost sessions as available again
         session.lost_sessions().clear();
         let account = session.jid.bare();
         let contacts = self.contacts(&account);
@@ -230,14 +229,13 @@ impl Presence {
         }
     }
 
-    /// Sends the presence of all sessions of this node to a node that had lost its connection to
-    /// this node.
+    /// Sends the presence of all sessions of this node to the node `to`, which has reconnected.
     pub(super) fn resend_presence_to(&self, to: NodeId) {
         self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(to));
         let this = Arc::clone(&self.router.presence);
         spawn(Arc::clone(&this).resend_presence_to_groups(to));
         spawn(async move {
-            // waits for the other nodes' reports, which may end sessions of this node
+            // the other nodes' reports on the absence may show that sessions of this node have to end
             this.router.adoption.absences.wait_for_reports().await;
             spawn_blocking(move || {
                 for_each_caught(this.modules.sessions.all_local(), |session| {
@@ -251,7 +249,7 @@ impl Presence {
         let account = session.jid.bare();
         let directed = session.sent_presence().directed_to.clone();
         self.announce_recipients((&session.jid, &directed), true, Some(to));
-        // members of the account's shared groups get it from `resend_presence_to_groups`
+        // leaves out viewers from shared groups, which `resend_presence_to_groups` covers
         let accounts = self.contacts(&account).watchers(&account, |_| false);
         if self.may_be_outdated(session) {
             // a session that awaits a merge needs nothing here, because the merge sends its presence again
@@ -277,7 +275,7 @@ impl Presence {
         if self.modules.contacts.shared().is_empty() {
             return;
         }
-        // only members who are online on `to` get the presence, so this node needs its rows
+        // only group members with a session on `to` get the presence, so this waits for that node's rows
         self.modules.cluster.barrier_with(to).await;
         let send = move || {
             let is_connected = |jid: &BareJid| {

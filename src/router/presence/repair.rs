@@ -26,8 +26,8 @@ use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
 
-/// Interval at which the checks of all new sessions share a barrier. It also lets a login that is
-/// under way on another node finish, so that its presence is not sent twice. This is an unmeasured
+/// New sessions are checked together at this interval, so that they share one barrier. The pause also lets a
+/// login that is under way on another node finish, so that its presence is not sent twice. Unmeasured
 /// default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -53,7 +53,7 @@ struct MissingPresence {
     not_sent: BTreeSet<(NodeId, FullJid)>,
 }
 
-/// The sessions of `later` whose addresses are in `earlier`. They may have moved to other nodes in between.
+/// Returns the sessions in `later` whose addresses are in `earlier` too, even if they have changed nodes.
 fn still_missing(
     earlier: &BTreeSet<(NodeId, FullJid)>,
     mut later: BTreeSet<(NodeId, FullJid)>,
@@ -134,9 +134,8 @@ impl Presence {
         }
     }
 
-    /// Finds the available sessions on other nodes that should have exchanged presence with the new
-    /// session `number`, but have not. Returns `None` if the new session has ended or is no longer
-    /// available.
+    /// Finds the available sessions on other nodes that should have exchanged presence with the new session
+    /// `number`, but have not. Returns `None` if the new session has ended or is no longer available.
     fn find_missing_presence(
         &self,
         number: SessionNumber,
@@ -145,7 +144,7 @@ impl Presence {
     ) -> Option<MissingPresence> {
         let session = self.repaired_session(number)?;
         session.row().priority?;
-        // if the session has moved, skips later logins: they have exchanged presence with its successor
+        // if the session has moved, skips contacts that logged in later: they deal with its successor
         let moved_at = self.modules.sessions.successor_of(&session).map(|row| row.bound);
         let is_later = |jid: &FullJid, moved_at: u64| {
             let entries = self.rows_of(jid);
@@ -190,8 +189,8 @@ impl Presence {
             let missing = self.find_missing_presence(number, account, contacts);
             missing.filter(|missing| *missing != MissingPresence::default())
         };
-        // Missing presence may be on its way from a session that has appeared since the barrier. So each step
-        // repairs only what was missing at the first check too.
+        // A session that has appeared since the barrier may still have presence in transit. So presence
+        // counts as missing only if a later check finds it missing too.
         let first = find_missing().await?;
         let second = find_missing().await?;
         let session = self.repaired_session(number)?;
@@ -206,7 +205,7 @@ impl Presence {
         Some(())
     }
 
-    /// The new session `number`, also if its client has resumed it elsewhere before the repair.
+    /// Returns the new session `number`, even if it was handed over to a successor before the repair.
     fn repaired_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         let sessions = &self.modules.sessions;
         let former = || self.router.resumption.former_session(number);
@@ -239,9 +238,9 @@ impl Presence {
         }
     }
 
-    /// The available sessions of an account that a login here may have missed: those on other nodes, and
-    /// those that have moved here. A moved session counts because its former node may have ended before
-    /// repairing it.
+    /// Returns the available sessions of `account` that a new session on this node may have missed: those on
+    /// other nodes, and those that have moved here, because their former node may have died before its own
+    /// check.
     fn rows_that_may_miss(
         &self,
         account: &BareJid,

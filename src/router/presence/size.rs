@@ -11,7 +11,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
 
-/// Maximum total size of the copies: half of the default queue of a component.
+/// Maximum total size of the copies of one presence stanza: half of the default queue of a component.
 const COPIES_BYTES_MAX: usize = 8 << 20;
 
 /// Size up to which presence goes to any number of recipients. This is an unmeasured default, above

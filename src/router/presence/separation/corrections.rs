@@ -1,7 +1,6 @@
-//! Corrects the presence that clients show, after nodes were apart. The nodes pool their notes of the
-//! addresses whose presence has changed (`recent`). Each session then gets the present state of the noted
-//! addresses that it sees. If a node has lost its notes, sessions get the state of all addresses that they
-//! see.
+//! Corrects the presence that clients show, after nodes were apart. Each node keeps *notes* of the addresses
+//! whose presence has changed (`recent`). The nodes exchange them, and each session gets the current presence
+//! of the noted addresses that it sees. If a node's notes are incomplete, it gets that of all its contacts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,11 +32,11 @@ const NOTES: Service<Duration, Notes> =
 /// Number of sessions whose probes are under way at a time. This is an unmeasured default.
 const BATCH_SESSIONS: usize = 256;
 
-/// Maximum size of the content of directed presence that a session keeps. In a correction, further recipients
-/// get available presence without content. This is an unmeasured default.
+/// Maximum size of the payloads of sent directed presence that a session keeps. If a correction has to repeat
+/// a stanza that was not kept, it sends empty available presence. This is an unmeasured default.
 const DIRECTED_BYTES_MAX: usize = 16 << 10;
 
-/// For each recipient, the senders that it might still show although it is no longer allowed to see them.
+/// For each recipient, the senders that its client might still show as online without the right to see them.
 type FormerContacts = BTreeMap<Jid, BTreeSet<Jid>>;
 
 /// Whether a client uses `session` for more than messages: it has sent presence, or gets pushes.
@@ -81,7 +80,7 @@ impl Presence {
         self.take_over_omissions(node);
     }
 
-    /// Notes that this node sends a pubsub event. A later round then assumes that this node has had clients.
+    /// Notes that this node sends a pubsub event. Catching up then treats it as a node that had clients.
     pub fn note_event(&self) {
         if self.modules.sessions.may_have_to_catch_up() {
             self.recent.lock().client_left_at = Some(Instant::now());
@@ -178,7 +177,7 @@ impl Presence {
         self.correct_by(period, sessions, answers, own_changes).await
     }
 
-    /// Lets the domain services and the extensions make their corrections. Returns whether all have.
+    /// Has the domain services and extensions correct rooms and published items. Returns whether all succeed.
     pub(crate) async fn correct_rooms_and_items(&self, separation: &Arc<Separation>) -> bool {
         let handle = self.router.handle();
         let mut steps = Vec::from_iter(self.router.services().map(|it| it.catch_up(separation)));
@@ -246,7 +245,7 @@ impl Presence {
             this.direct_again(session, &shared, withdrawn.get(session.jid.as_jid()));
         })
         .await?;
-        // no session is left out here: even a node without clients can have got presence from other servers
+        // covers all sessions, because even a node without clients can have got presence from other servers
         let shared = Arc::clone(&separation);
         let latest = self.fetch_foreign_presence(self.time_since(period)).await?;
         self.correct_each(&all_sessions, move |this, session| {
@@ -258,7 +257,7 @@ impl Presence {
             }
         })
         .await?;
-        // sessions whose rows could not be read are corrected later, and need this period and its notes
+        // sessions whose rows were unreadable are corrected later, so `unread` keeps the period and the notes
         self.modules.unread.reach_back(period.first);
         let farewells = answers.into_iter().flat_map(|(_, notes)| notes.all);
         self.modules.unread.keep_farewells_for(&all_sessions, farewells);
@@ -288,7 +287,8 @@ impl Presence {
         }
     }
 
-    /// Repeats the directed presence of `session`, or its end, for local users who get no broadcasts of it.
+    /// Repeats the directed presence of `session` to local users who do not get its broadcasts. Those among
+    /// `withdrawn` get unavailable presence, unless the session has sent them available presence since.
     fn direct_again(
         &self,
         session: &BoundSession,
@@ -337,7 +337,7 @@ impl Presence {
             contacts.watched(&account, |_| false).into_iter().filter(is_foreign).collect();
         let mut probed = if separation.is_complete { BTreeSet::new() } else { watched.clone() };
         for sender in senders.into_iter().flatten().filter(|it| watched.contains(&it.bare())) {
-            // a farewell is needed, because the answer to a probe lists only the resources that are available
+            // the farewell clears the resource, because a probe is answered only for available resources
             if let Some(gone) = sender.to_full() {
                 self.write_farewell(session, &gone);
             }

@@ -1,7 +1,6 @@
-//! Presence of an address that has several sessions: while its stream moves, and when a node comes back with
-//! a session that has gone on elsewhere. The presence of the session with the latest row counts. If another
-//! session of the address has sent presence or was probed, the viewers get the presence of the session that
-//! remains.
+//! Corrects the presence of a full JID that has several sessions. This happens while a stream moves, and when
+//! a node comes back with a session whose client has continued elsewhere. The session with the latest row
+//! counts. If another one has sent presence or was probed, the viewers get the remaining session's presence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use crate::presence::Presence;
 use crate::route_context::RouteContext;
 use crate::session_ref;
 
-/// Maximum number of probes that wait for a move. Further ones are dropped. Unmeasured default.
+/// Maximum number of probes that wait for a stream to finish moving. More are dropped. Unmeasured default.
 pub(in crate::presence) const WAITING_PROBES_MAX: usize = 100_000;
 
 /// Interval at which waiting probes share a barrier. Unmeasured default.
@@ -68,8 +67,8 @@ impl Presence {
                 && self.rows_of(&session.jid).len() > 1
     }
 
-    /// Ends the presence of a session while this node has just come back, and does not know the other nodes'
-    /// sessions yet. If the client has gone on at another node, `recipients` get its presence from there
+    /// Sends `farewell` for an ended session of a node that has just come back and does not know the other
+    /// nodes' sessions yet. If the client has continued at another node, `recipients` get its presence there
     /// instead.
     pub(in crate::presence) fn end_unless_moved(
         &self,
@@ -121,12 +120,12 @@ impl Presence {
         })
     }
 
-    /// The home node's part of [`Self::check_on_arrival`], for a stanza that `node` has sent through it. It
-    /// is needed because `node` may be lost before its own check. Presence from the address's current session
-    /// is left alone, because it may be directed presence.
+    /// Repeats the check of [`Self::check_on_arrival`] on the recipient's home node, because `node`, which
+    /// has sent `stanza`, may be lost before its own check. Presence from the sender's current session is not
+    /// corrected, because it may be directed presence.
     ///
-    /// `node` may also have answered the probes of sessions that this node does not know yet. These sessions
-    /// get the changed presence afterwards.
+    /// Sessions of the recipient that this node does not know yet miss `stanza`, although `node` may have
+    /// answered their probes with older presence. They get the changed presence afterwards.
     pub(crate) fn check_passing(&self, node: NodeId, stanza: &Stanza) -> Transit {
         let farewell = match stanza.kind {
             Kind::Presence(PresenceType::Unavailable) => Some(stanza.clone()),
@@ -169,7 +168,7 @@ impl Presence {
         entries
     }
 
-    /// Runs `check` when the result is dropped. The node does not shut down before the check is done.
+    /// Returns a guard that runs `check` when dropped. The node does not shut down before the check is done.
     fn after_arrival<F>(&self, check: impl FnOnce(Arc<Self>) -> F) -> Transit
     where
         F: Future<Output = ()> + Send + 'static,
@@ -185,7 +184,7 @@ impl Presence {
         Transit::of(guard)
     }
 
-    /// As [`Self::probe_after_move`], for those of `accounts` that may be online.
+    /// Calls [`Self::probe_after_move`] for those of `accounts` that are online or at other domains.
     pub(in crate::presence) fn show_after_move(&self, jid: &FullJid, mut accounts: Vec<BareJid>) {
         accounts.retain(|one| !self.modules.serves(one.domain()) || self.modules.is_online(one));
         self.probe_after_move(jid, accounts.into_iter().map(Jid::from).collect());

@@ -1,5 +1,5 @@
-//! The addresses whose presence has changed lately, as far as this node knows: sessions of this server,
-//! and occupants of its rooms. After nodes were apart, only these can be wrong on a client. Does no I/O.
+//! Records the addresses (sessions and room occupants) whose presence this node has lately seen change. After
+//! nodes were apart, a client can show wrong presence only for these addresses. Does no I/O.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
-/// How long a note is kept at least: longer than the margin of a period in which nodes were apart.
+/// Minimum time for which a note is kept. It must cover how far catching up looks back before a split.
 pub(in crate::presence) const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
 
 /// Maximum size of all notes. Further notes are dropped, and the notes then count as incomplete. This is an
@@ -49,8 +49,8 @@ pub(in crate::presence) struct RecentPresence {
     pub(in crate::presence) client_left_at: Option<Instant>,
 }
 
-/// Returns the other nodes if the notes of all members show that a single node without clients was away and
-/// is back. All clients were then on these other nodes, which also had a copy of each room.
+/// If the notes in `all` show that just one node was away, had no clients, and is back, returns the other
+/// nodes. All clients were then on the returned nodes, which also had a copy of each room.
 pub(super) fn side_of_all_clients(all: &[(NodeId, Notes)]) -> Option<Vec<NodeId>> {
     let losses =
         || all.iter().flat_map(|(node, notes)| notes.lost.iter().map(move |lost| [*node, *lost]));
@@ -96,7 +96,7 @@ impl RecentPresence {
         self.complete_since = now;
     }
 
-    /// Adds a note. Also prunes old notes from time to time, unless `are_needed` says that a round may come.
+    /// Adds a note. Also prunes old notes from time to time, unless catching up may need them (`are_needed`).
     pub(in crate::presence) fn insert(&mut self, note: Note, now: Instant, are_needed: bool) {
         if !are_needed && now.duration_since(self.pruned_at) >= KEPT_TIME_MIN {
             self.prune(now);
@@ -111,7 +111,7 @@ impl RecentPresence {
         }
     }
 
-    /// Forgets the notes that were already old at the previous call. So a standstill expires none.
+    /// Forgets the notes that were already old at the previous call, so that a standstill expires no notes.
     fn prune(&mut self, now: Instant) {
         let previous = std::mem::replace(&mut self.pruned_at, now);
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };

@@ -35,8 +35,8 @@ fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
 }
 
-/// Removes the viewers of `session` that have already got its farewell from one of `nodes`. The caller must
-/// know that all clients were within reach of these nodes.
+/// Removes the viewers of `session` to which one of `nodes` has already sent the session's farewell. Call
+/// this only if all clients were within reach of `nodes`, so that none has missed the farewell.
 pub(super) fn forget_told_viewers(session: &BoundSession, nodes: &[NodeId]) {
     let mut sent = session.sent_presence();
     for (key, sender) in std::mem::take(&mut sent.told_viewers) {
@@ -105,12 +105,12 @@ impl Presence {
             if entries.iter().any(|entry| entry.owner == node.id) {
                 nodes.push(node.clone());
             } else if node.id != members.me() {
-                // tells nodes without a session too, because one may begin there before the change arrives
+                // tells nodes without a session too: the account may log in there before the change arrives
                 cluster.send_notice(HIDE, node.id, &end);
             }
         }
         if !nodes.is_empty() {
-            // a node that is lost meanwhile hides its sessions when it catches up
+            // no retry: a node that is lost meanwhile sends its sessions' farewells when it catches up
             spawn(async move { drop(cluster.call_each(HIDE, nodes, &end).await) });
         }
     }
@@ -142,12 +142,11 @@ impl Presence {
         for session in self.router.resumption.sessions_here(end.account.as_str()) {
             let has_moved = session.row().flags & CONTINUED != 0;
             if has_moved || end.earlier.contains(session.jid.as_jid()) {
-                // the home node has sent a farewell for this session; another is needed only if the session
-                // has sent presence since
+                // the home node has sent this session's farewell; only later presence needs another one
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
                     let key = key_of(&end.viewer);
-                    // only a local account counts as told: a farewell to another server may pass any node
+                    // only local viewers count as told: a farewell to another server may pass any node
                     let is_account =
                         end.viewer.resource().is_none() && self.modules.serves(end.viewer.domain());
                     if !has_moved && is_account && sent.viewers.contains(&key) {
