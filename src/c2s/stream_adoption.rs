@@ -1,5 +1,5 @@
-//! Streams that come to this node without their client: from the copy of a lost node's session, or
-//! from a node that drains or stops. They wait here to be resumed.
+//! Takes over streams whose clients are not connected to this node, and keeps them until they are resumed.
+//! Such a stream comes from the copy of a lost node's session, or from a node that drains or stops.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ const KEEP: Service<(BareJid, Box<str>), bool> =
         .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX))
         .remembered();
 
-/// How long before its adoption a session may have stopped getting stanzas: the time in which a
-/// silent host is noticed, with a margin.
+/// For how long a session may have been unreachable before its adoption. This is the time that it takes to
+/// notice a silent node, plus a margin.
 const UNNOTICED_LOSS_TIME: Duration = Duration::from_secs(3);
 
 impl C2sListener {
@@ -75,7 +75,7 @@ impl C2sListener {
         SuspendedC2sStream { session, window, silence: Duration::ZERO }
     }
 
-    /// The delivery token for a stanza from a copy. The stanza might be in the mailbox too.
+    /// Creates the delivery token for a stanza from a session's copy. The mailbox might have the stanza too.
     fn token_of_copied(
         &self,
         session: &BoundSession,
@@ -109,14 +109,14 @@ impl C2sListener {
         self.keep_suspended(entry, suspended, drain);
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
-        // do not report a session that a later login has replaced: the rooms' answers would go to that login
+        // tell the domain services, unless a later login has replaced the session and would get their answers
         if self.sessions.local(session.number).is_some() {
             self.router.resumption.report_resumed_session(&session);
         }
         true
     }
 
-    /// Waits until no other arrival of the stream `id` is in progress, and then begins one.
+    /// Marks the stream `id` as arriving at this node. First waits for any earlier arrival of that stream.
     async fn begin_next_arrival(&self, id: &str) -> Arrival<'_> {
         loop {
             if let Some(arrival) = self.whereabouts.begin_arrival(id) {
@@ -201,8 +201,8 @@ impl C2sListener {
         }
     }
 
-    /// Adopts `sessions` up to the first one whose stream is arriving. Returns the adopted ones, and the id of
-    /// that stream with the remaining sessions.
+    /// Adopts `sessions` in order, and stops at the first one whose stream is already arriving at this node.
+    /// Returns the adopted sessions and, if it has stopped, that stream's id and the remaining sessions.
     fn adopt_until_arrival(
         self: &Arc<Self>,
         lost: NodeId,
@@ -237,7 +237,7 @@ impl C2sListener {
         if self.resumption_table.contains(&facts.id) {
             let Some(session) = self.session_of_stream(&description.state.jid.bare(), &facts.id)
             else {
-                // the stream is just ending, or leaving this node
+                // the stream is ending or leaving this node, so no session can take the copy's messages
                 self.router.offline.route_messages_of(&copy);
                 return None;
             };
@@ -276,7 +276,7 @@ impl C2sListener {
             let token = self.token_of_copied(&session, &bytes, dedup_id);
             session.hold_again(OutboxItem::new(bytes, token), dedup_id);
         }
-        // what was deferred for an inactive client is the newest part of the queue
+        // stanzas that were deferred while the client was inactive are the newest, so they are queued last
         for (bytes, _) in deferred {
             drop(session.write_missed(OutboxItem::from(bytes), None));
         }
@@ -295,9 +295,9 @@ impl C2sListener {
         if session.stream.is_being_adopted() {
             hold_behind_gap(session);
         }
-        // `session` must drop repetitions of what the lost session has delivered. `copy.seen` also has the
-        // ids of room messages that are still queued. These ids are left out, or `session` would drop the
-        // messages below.
+        // `session` must drop repetitions of the messages that the lost session has delivered, so it gets the
+        // ids in `copy.seen`. The ids of room messages that are still queued are left out, or `session` would
+        // drop these messages when they are written to it below.
         let queued = BTreeSet::from_iter(copy.stanzas().filter_map(|(_, dedup_id)| *dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
         gone.for_each(|dedup_id| session.note_seen(*dedup_id));

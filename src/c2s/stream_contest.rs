@@ -3,10 +3,10 @@
 //! that the client has used last stays, and gets the queue of the other. The earlier session is the
 //! "challenger", and the later one its "rival".
 //!
-//! Until the merge, stanzas are routed to the later session, as if it had the higher priority of the two, and
-//! carbons if either has enabled them (`SessionRegistry::candidates`). If the client has resumed the later
-//! session, and that session ends before the merge, the earlier session ends too, because it lacks the
-//! stanzas that went only to the later one.
+//! Until the merge, the later session gets the stanzas for both: routing gives it the higher of the two
+//! priorities, and sends it carbons if either session has enabled them (`SessionRegistry::candidates`). If
+//! the client has resumed the later session, and that session ends before the merge, the earlier session ends
+//! too, because it lacks the stanzas that went only to the later one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ struct Challenge {
     challenger: SessionRef,
     rank: StreamRank,
     rival: SessionNumber,
-    /// The client's last count at the challenger.
+    /// The number of stanzas that the client has acknowledged to the challenger.
     acknowledged: Option<u32>,
 }
 
@@ -48,10 +48,10 @@ fn acknowledged_count(session: &BoundSession) -> Option<u32> {
     session.mirror().map(|mirror| mirror.copy(|copy| copy.acknowledged))
 }
 
-/// Whether a session with this count and rank wins against `session`, because the client has used it later.
+/// Whether the session with `acknowledged` and `rank` wins against `session`, as the one that was used last.
 fn outranks(acknowledged: Option<u32>, rank: StreamRank, session: &BoundSession) -> bool {
-    // the count is compared first: each side of a split counts its own epochs, but the client's count only
-    // grows
+    // compare the acknowledged counts first: they only grow, whereas the epochs in the ranks are counted
+    // separately on each side of a split
     let counts = acknowledged.zip(acknowledged_count(session));
     let lead = counts.map_or(0, |(theirs, ours)| theirs.wrapping_sub(ours) as i32);
     (lead, Some(rank)) > (0, session.stream.facts(StreamFacts::rank))
@@ -61,7 +61,7 @@ fn outranks(acknowledged: Option<u32>, rank: StreamRank, session: &BoundSession)
 enum Verdict {
     /// The later session belongs to another stream, and replaces the earlier one.
     OtherStream,
-    /// The earlier session stays. The later one has this bind stamp.
+    /// The earlier session stays. The value is the bind stamp of the later session.
     ChallengerStays(u64),
     /// The later session has taken the earlier one's queue, or is gone itself.
     Done,
@@ -98,8 +98,8 @@ impl C2sListener {
     }
 
     /// Waits until `session` has a copy, because the winner of a contest needs a copy before the loser ends.
-    /// The former copy might be gone, because `other` was adopted from it. The barrier lets the report of
-    /// that adoption arrive, so that this node begins a new copy.
+    /// The former copy is gone if the backup node has adopted it as the session `other`. After the barrier,
+    /// this node has received the report of that adoption, and so begins a new copy.
     async fn wait_for_own_copy(&self, session: &BoundSession, other: SessionRef) {
         if session.stream.adoption().is_none() {
             self.cluster.barrier_with(other.owner).await;
@@ -107,8 +107,8 @@ impl C2sListener {
         }
     }
 
-    /// Gives `session` the queue of the session `other`, which then ends. `after` is the bind stamp that
-    /// `session` must exceed. `was_used` says whether `other` might have served the client.
+    /// Gives `session` the queue of the session `other`, which then ends. `session` gets a new bind stamp
+    /// that is greater than `after`. `was_used` says whether `other` might have served the client.
     async fn take_queue(
         &self,
         session: &Arc<BoundSession>,
@@ -170,8 +170,8 @@ impl C2sListener {
         {
             self.sessions.close_replaced(session);
         }
-        // end a session that has outlived its rival, because it lacks the rival's stanzas; but not if the
-        // rival's node is lost, because a round of catching up then brings the rival's messages
+        // If the rival has ended without a merge, end this session too, because it lacks the rival's stanzas.
+        // That is not needed if the rival's node is lost: catching up then brings the rival's messages.
         if verdict.is_ok()
             && self.cluster.members().contains(rival.owner)
             && self.has_outlived_rival(session)

@@ -25,8 +25,8 @@ use tokio::time::{sleep, timeout};
 use crate::listener::C2sListener;
 use crate::suspended_stream::SuspendedC2sStream;
 
-/// How long a session sleeps before it forgets the ids of delivered messages: far longer than any
-/// node takes to send one again.
+/// How long a session sleeps before it forgets the deduplication ids of delivered messages. This is far
+/// longer than any node takes to send a message again.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// How often a sleeping session checks that its client can still be woken. The client may have moved
@@ -45,7 +45,7 @@ impl C2sListener {
         // the node's shutdown waits for this clone of `drain`, which is held until the stream has ended
         let unfinished = Arc::new(Mutex::new(Some(drain.clone())));
         let at_end = (Arc::clone(self), Arc::clone(&unfinished));
-        // boxed: the task that runs it would reserve its memory twice
+        // boxed, or the task that runs this future would reserve memory for it twice
         let expiry = Box::pin(async move {
             let shutdown = async {
                 drain.started().await;
@@ -98,8 +98,7 @@ impl C2sListener {
 
     async fn fall_asleep(&self, session: &BoundSession) {
         let hooks = &self.router.hooks;
-        // the delay before sleep begins after the handover, because a resuming client also waits for the
-        // handover
+        // count the time until sleep from the end of the handover, because the client cannot resume earlier
         self.router.resumption.wait_for_handover(session.number).await;
         let was_asleep = session.is_asleep();
         if !was_asleep {
@@ -107,8 +106,8 @@ impl C2sListener {
         }
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let waking = self.resumption_table.change_state(&facts.id, |suspended| {
-            // If this session was adopted, a session that was bound after this client fell silent does not
-            // count as a connected device, because it can lack older messages too.
+            // Offline copies are stored unless another device is connected. For an adopted session, devices
+            // that have logged in after this client fell silent do not count: they can lack older messages.
             let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
             self.router.offline.handle_lost_connection(
                 &suspended.session,
@@ -120,7 +119,7 @@ impl C2sListener {
         if facts.suspension().is_some_and(|suspension| suspension.pushed.is_none()) {
             // catch a panic in a hook, because this task must still expire the stream
             catch_panic(|| {
-                // cancels a pending notification, unless the session has come here asleep and still needs it
+                // cancel any pending push notification, unless the session came to this node already asleep
                 if !was_asleep {
                     hooks.report_connected_client(session);
                 }
@@ -133,8 +132,7 @@ impl C2sListener {
         }
     }
 
-    /// Ends a session that the client has not resumed in time, and routes its undelivered stanzas
-    /// again.
+    /// Ends a session that the client has not resumed in time, and routes its undelivered stanzas again.
     pub(super) fn expire(
         &self,
         SuspendedC2sStream { session, mut window, silence }: SuspendedC2sStream,
@@ -146,8 +144,8 @@ impl C2sListener {
             session.leftovers(unwritten).into_iter().partition(is_from_room);
         let (router, since) = (&self.router, (lost_at(&session), silence));
         router.resumption.handle_expiry(&session, others, since);
-        // a contact who sees that the client has left may write at once, and this message must not
-        // overtake the earlier ones
+        // Send the presence only after the queued messages were routed again. A contact that sees the client
+        // go offline may write at once, and its new message must not overtake the queued ones.
         router.presence.send_unavailable(&session);
         // Messages from rooms go back to their rooms as errors, so they are handled after the
         // presence. If a room got an error first, it would tell the other occupants that it has
@@ -155,8 +153,8 @@ impl C2sListener {
         router.resumption.handle_expiry(&session, from_rooms, since);
     }
 
-    /// Releases the session of a resumable stream that ends, and remembers the server's count. If the server
-    /// ends the stream, and not the client, also wakes the client.
+    /// Unregisters the session of a resumable stream that ends, and remembers the server's count in case the
+    /// client tries to resume. If it is the server that ends the stream, also wakes the client by push.
     pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
         let Some(mirror) = session.mirror() else { return };
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
@@ -183,8 +181,8 @@ impl C2sListener {
         }
     }
 
-    /// Whether another session of the stream might have told the client a higher count than the ending
-    /// `session` has.
+    /// Whether another session of the stream might have acknowledged more stanzas to the client than this
+    /// one.
     fn may_have_gone_on_elsewhere(
         &self,
         session: &BoundSession,
@@ -195,9 +193,8 @@ impl C2sListener {
             || facts.adoption().is_some_and(|from| from.is_silent);
         let has_shared_stream = facts.adoption().is_some()
             || matches!(session.stream.role(), Role::Offered | Role::Contested);
-        // A session that shares its stream may be outdated only if the server has closed it, which removes it
-        // from the registry. A session that expires, or whose client leaves, is still registered at this
-        // point.
+        // If the stream may have a second session, `session` can be outdated only if the server has closed
+        // it, and so has removed it from the registry. If it expires or its client leaves, it is still there.
         has_silent_side || has_shared_stream && self.sessions.local(session.number).is_none()
     }
 }

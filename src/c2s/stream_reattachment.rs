@@ -1,5 +1,5 @@
-//! Resumption of a stream in the session that has it. The session keeps its number and its row, so
-//! no other node is asked.
+//! Resumes a stream in its existing session, if the client reconnects to the same node. The session keeps its
+//! number and its row, so no other node is asked.
 //!
 //! The stream needs a successor instead if the client's last stanzas cannot be acknowledged yet, if the queue
 //! has overflowed or may lack stanzas, or if a silent node may continue the stream too.
@@ -22,8 +22,8 @@ use crate::stream_expiry::lost_at;
 use crate::suspended_stream::SuspendedC2sStream;
 
 impl C2sListener {
-    /// Gives the stream `id` to a connection from `address`, whose client has the count `h`. Returns
-    /// `None` if the resumption needs a successor, or has to be refused.
+    /// Resumes the stream `id` on a new connection from `address`. `h` is the client's count of received
+    /// stanzas. Returns `None` if the resumption needs a successor, or has to be refused.
     pub(super) async fn reattach(
         &self,
         account: &BareJid,
@@ -35,8 +35,7 @@ impl C2sListener {
         let mirror = Arc::clone(session.mirror()?);
         session.stream.apply(StreamEvent::Acknowledge(mirror.copy(|copy| copy.acknowledged)));
         let epoch = session.stream.undisputed_epoch()?;
-        // check `h` before the old connection is closed, so that a wrong count cannot disconnect the real
-        // client
+        // check `h` before the old connection is closed, so that a wrong `h` cannot disconnect the client
         if mirror.copy(|copy| h.wrapping_sub(copy.acknowledged) as usize > copy.ready.len())
             || self.router.adoption.absences.unreported_nodes(session.number) != Some(Vec::new())
         {

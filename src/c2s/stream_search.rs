@@ -1,13 +1,13 @@
 //! Finds the node that has a stream, and implements that node's side of a resumption: it describes the stream
 //! to the asking node, and then hands the stream over.
 //!
-//! A client's request waits while the session is being adopted, is reading its mailbox, or has a later
-//! session with the same address. It waits for at most half of `[c2s] negotiation_timeout`. A drain also
-//! waits for the mailbox, for 10 s at each node that it asks. If two open connections ask for the same
-//! stream, either can win.
+//! A client's `<resume/>` waits while its session is being adopted or is reading its mailbox, or while a
+//! later session has the same address. It waits for at most half of `[c2s] negotiation_timeout`. A draining
+//! node also waits for the mailbox to be read, for 10 s per node that it asks to take the stream. If two open
+//! connections ask for the same stream, either can win.
 //!
-//! After a kill, a client's count is accepted even if it is up to 8,192 above that of the copy. If the client
-//! counts stanzas that it has not received, it does not get them.
+//! After a node was killed, a client may resume even if it has received up to 8,192 stanzas more than the
+//! copy has. If the client counts stanzas that it has not received, it does not get them.
 //!
 //! A session that was adopted from a killed node ignores its fork in one case: the client was already waiting
 //! for its login when the backup node fell silent. Otherwise all such clients would have to log in again. The
@@ -65,9 +65,9 @@ const TAKE: Service<StreamTaking, bool> =
 /// close the client's old connection. This is an unmeasured default.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Maximum wait until the client's last messages are safe and the backup node has answered. After this time,
-/// the client is asked to send those messages again. The value exceeds both the time to store a message for a
-/// client that does not acknowledge it, and the time to notice a silent node.
+/// How long a resumption waits until the client's last messages can be acknowledged and the backup node has
+/// answered. After that, the client has to send these messages again. The value exceeds both the time until a
+/// message is stored if its recipient does not acknowledge it, and the time to notice a silent node.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// The pauses between searches for a stream that cannot be handed over yet. Unmeasured defaults.
@@ -86,9 +86,9 @@ const HOPS_MAX: usize = 4;
 pub(super) struct StreamSearch {
     pub(super) account: BareJid,
     pub(super) id: Box<str>,
-    /// The client's count. `None` if a node, not the client, wants the stream.
+    /// The client's count of received stanzas. `None` if a node, not the client, wants the stream.
     pub(super) h: Option<u32>,
-    /// The epoch that an earlier search has found. If the stream has a higher one, the answer is `Taken`.
+    /// The stream's epoch at an earlier search. If the epoch has risen since, the answer is `Taken`.
     pub(super) epoch: Option<Epoch>,
     /// Whether it is certain that the client has not resumed at a silent node. That is so if no node was
     /// silent when the client asked, or if the node fell silent while the client was waiting for its login.
@@ -101,8 +101,7 @@ pub(super) struct StreamSearch {
 pub(super) enum StreamAnswer {
     Unknown,
     Moved(NodeId),
-    /// The stream cannot be resumed. The value is the number of the client's stanzas that the server has
-    /// handled.
+    /// The stream cannot be resumed. The value is the number of stanzas from the client that were handled.
     Ended(u32),
     /// Another connection has resumed the stream meanwhile.
     Taken,
@@ -128,7 +127,7 @@ impl StreamAnswer {
 pub(super) struct FoundStream {
     pub(super) from: SessionRef,
     pub(super) description: SessionDescription,
-    /// Number of the client's stanzas that it need not send again.
+    /// The number of stanzas from the client that are safe, so that the client need not send them again.
     pub(super) handled: u32,
     /// Whether the server might also have handled some stanzas beyond `handled`, which the client will
     /// repeat.
@@ -139,11 +138,11 @@ pub(super) struct FoundStream {
     /// The absent nodes. When one of them is back, it reports what the session has missed.
     pub(super) absent: Vec<NodeId>,
     /// The client's requests that are handled but not answered yet. This field and the next two are always
-    /// `Some`; the option is part of the encoding.
+    /// `Some`, and are options only because the encoding between nodes has them so.
     pub(super) requests: Option<Vec<OpenRequest>>,
     /// How the deduplication ids of the client's further stanzas are computed.
     pub(super) numbering: Option<StanzaNumbering>,
-    /// `AdoptedFrom::has_merged`, which the description does not encode.
+    /// The value of `AdoptedFrom::has_merged`, which is left out when `description` is encoded.
     pub(super) has_merged: Option<bool>,
 }
 
@@ -253,8 +252,8 @@ impl C2sListener {
             match lost.pop() {
                 // the stream may appear when all sessions of that node are adopted
                 Some(node) => adoption.wait_until_known(node).await,
-                // the row of a new session might have reached only its backup node, so wait once more for the
-                // nodes that did not answer, and search again
+                // A new session's row might have reached only its backup node. So wait once until all nodes
+                // have noticed any loss of the nodes that did not answer, and then search again.
                 None if !has_waited
                     && adoption.wait_until_losses_are_noticed(&unanswered).await =>
                 {
@@ -331,8 +330,8 @@ impl C2sListener {
     }
 
     /// Whether this node has an adopted session of the stream that must first be merged with the remote
-    /// session `found`. A successor of `found` must not come here before that, because two sessions of one
-    /// node are never merged.
+    /// session `found`. Until then, `found` must not be handed over to this node, because two sessions on the
+    /// same node are never merged.
     pub(super) fn must_merge_first(&self, account: &BareJid, id: &str, found: SessionRef) -> bool {
         let adoption =
             self.session_of_stream(account, id).and_then(|session| session.stream.adoption());
@@ -395,8 +394,7 @@ impl C2sListener {
         if absences.wait_for_merge(session.number).await {
             return None;
         }
-        // check the count before the connection is closed, so that a wrong count cannot disconnect the real
-        // client
+        // check `h` before the connection is closed, so that a wrong `h` cannot disconnect the client
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
         // the fork is ignored for a client that asked before the fork began: see the top of this file
         let is_before_fork =
@@ -418,15 +416,14 @@ impl C2sListener {
         // if a later session has the same address, the client might have used it, so wait for the contest
         let is_undecided = search.h.is_some()
             && (self.sessions.successor_of(session).is_some() || self.has_outlived_rival(session));
-        // a search for a drain also gets `Pending`: otherwise the successor would get the held messages ahead
-        // of those in the mailbox
+        // A drain has to wait too, not only a client. Otherwise the successor would get the messages that the
+        // session holds back before the older ones from the mailbox.
         if session.stream.is_being_adopted() || !is_resumable || is_undecided {
             return Some(StreamAnswer::Pending);
         }
         let settled = async {
             tokens.wait_until_safe().await;
-            // do not wait for the backup node of an adopted session, because such a session might be the last
-            // to get a copy
+            // skip this check for an adopted session: it might get its copy only after all other sessions
             if search.h.is_some() && facts.adoption().is_none() {
                 self.router.adoption.backups.check_backup(session).await;
             }
@@ -441,10 +438,10 @@ impl C2sListener {
         let suspension = description.facts.suspension()?;
         let handled = tokens.safe_count();
         let (acknowledged, ready) = mirror.ready_stanzas();
-        // A silent node would still accept this client, and might have counted more or fewer of its stanzas.
-        // If both nodes resumed the stream, the client's second answer could have a lower count than its
-        // first, so the stream ends. `handled` is safe to report, because no node has told the client a
-        // higher count.
+        // The stream has a fork, so a silent node would resume it too, and might have counted a different
+        // number of the client's stanzas. If the client resumed at both nodes, the second could report a
+        // lower count than the first, so the stream ends. `handled` is safe to report: no node has reported
+        // more.
         let h = search.h.unwrap_or(acknowledged);
         if description.facts.open_fork(h).is_some() && tokens.has_passed_fork() {
             info!(jid = %session.jid, "a stream is not resumed: its count is in doubt, because a silent node may have another one");
@@ -468,8 +465,8 @@ impl C2sListener {
         if search.h.is_some() {
             written.clear();
         }
-        // the client might also still repeat stanzas from before its previous resumption, if it lost that
-        // connection before it could repeat them
+        // The client may repeat handled stanzas if some are not acknowledged yet, or if it lost its previous
+        // connection before it had sent the repetitions that were due after that resumption.
         let may_repeat =
             facts.may_repeat || tokens.expects_repetitions() || handled != tokens.received_count();
         let from = SessionRef { owner: self.cluster.me().id, number };
@@ -494,8 +491,7 @@ impl C2sListener {
         } else {
             self.cluster.call(TAKE, owner, taking).await == Ok(true)
         };
-        // raise the successor's bind stamp again: a merge might have raised the predecessor's since the
-        // search
+        // the successor's bind stamp must exceed the predecessor's, which a merge might have raised meanwhile
         if is_taken
             && taking.purpose != Purpose::Merge
             && let Some(successor) = self.sessions.local(taking.to.number)
@@ -511,8 +507,7 @@ impl C2sListener {
             self.resumption_table.read_state(id, account, |_| ()).await;
         }
         let is_described = |suspended: &SuspendedC2sStream| {
-            // a merge might have become necessary since the session was described, and a successor would miss
-            // that merge
+            // refuse if the session has begun to wait for a merge: its successor would miss that merge
             suspended.session.number == *from
                 && self.sessions.local(*from).is_some()
                 && (*purpose == Purpose::Merge || !suspended.session.stream.awaits_merge())
@@ -573,7 +568,7 @@ impl C2sListener {
                     if item.class.is_message() {
                         return is_back && (!has_merged || item.token.dedup_id().is_none());
                     }
-                    // the successor recognises an IQ or a subscription stanza by this id
+                    // give an IQ or a subscription stanza an id, so that the winner can drop a repetition
                     let Some(id) = content_id(&item.bytes) else { return true };
                     item.token = std::mem::take(&mut item.token).with_dedup_id(id);
                     is_back

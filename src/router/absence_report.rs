@@ -8,18 +8,19 @@ use jabiru_cluster::services::appended;
 use jabiru_session_manager::session::SessionNumber;
 use serde::{Deserialize, Serialize};
 
-/// The unused fields are always empty. They stay because nodes of version 0.3.0 expect them in the encoding.
+/// A node's report to a returning node. The `unused_` fields are always empty, and stay only because nodes of
+/// version 0.3.0 expect them in the encoding.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MissedReport {
     pub(crate) unused_accounts: Vec<(u64, (u8, Vec<u64>))>,
     pub(crate) unused_sessions: Vec<SessionNumber>,
-    /// The returning node's sessions that were adopted. Rooms have sent their stanzas to the adopted ones.
+    /// The returning node's sessions that were adopted. Their rooms have switched to the adopted sessions.
     pub(crate) adopted: BTreeSet<SessionNumber>,
     pub(crate) unused_flag: bool,
     /// For how long the node was absent.
     pub(crate) time: Duration,
-    /// The returning node's sessions, with their bind stamps, whose clients have since had a later session
-    /// and logged out. The field is not encoded if there are no such sessions.
+    /// The returning node's sessions, with their bind stamps, whose clients have meanwhile moved to a later
+    /// session and logged out there. The field is not encoded if there are no such sessions.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(crate) logged_out: Option<BTreeMap<SessionNumber, u64>>,
 }

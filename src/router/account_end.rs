@@ -15,8 +15,8 @@ use tokio::sync::oneshot;
 pub use crate::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use crate::extension::{Modules, RouterHandle};
 
-/// Up to this many ended accounts are looked up one by one in the rows of another account. With more ended
-/// accounts, all of those rows are read instead. This is an unmeasured default.
+/// If at most this many accounts have ended, `named_in` looks each one up by its key. If more have ended, it
+/// reads all of the owner's rows in the table instead. This is an unmeasured default.
 const LOOKUPS_MAX: usize = 8;
 
 /// Maximum number of accounts or rooms that a listener changes at a time. Further ones wait. This
@@ -25,7 +25,7 @@ const PARALLEL_CHANGES_MAX: usize = 64;
 
 impl EndedAccounts {
     /// Returns those of `accounts` that have ended, and whose names no new account has taken. A listener
-    /// calls this right before a change, so that a late cleanup takes nothing from a new account.
+    /// calls this right before it deletes data, so that a late cleanup does not delete a new account's data.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -72,7 +72,7 @@ impl EndedAccounts {
         self.0.keys()
     }
 
-    /// The addresses of the ended accounts as strings, for a lookup in the store's index.
+    /// The addresses of the ended accounts as strings, to search the store for rows that refer to them.
     pub fn names(&self) -> Vec<&str> {
         self.accounts().map(BareJid::as_str).collect()
     }

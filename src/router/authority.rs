@@ -10,7 +10,7 @@ use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::extension::Modules;
 
-/// Who wants to act. Commands on the control socket, also those of `jabiru ctl`, may do everything.
+/// The party that wants to act. Commands on the control socket, as from `jabiru ctl`, may do everything.
 #[derive(Debug, Clone, Copy)]
 pub enum Caller<'a> {
     /// A token of the HTTP API, with the domains to which it is limited.
@@ -29,10 +29,10 @@ pub enum Act<'a> {
     /// Administer a domain, a service or a room, or look an account up.
     Manage(&'a BareJid),
     /// Read or change an account's private data, or send in its name. If the account is an administrator, the
-    /// caller must have rights for all that the account administers.
+    /// caller must also have rights for every domain that the account administers.
     Represent(&'a BareJid),
-    /// Decide who can log in to an account, or use the account's rights as an administrator. No token is
-    /// allowed to do that to an administrator, because scopes do not limit an administrator's rights.
+    /// Decide who can log in to an account, or use the account's rights as an administrator. No API token may
+    /// do this to an administrator's account, because the token could then escape its scopes.
     Control(&'a BareJid),
 }
 
@@ -57,7 +57,8 @@ impl Modules {
         };
         let manages = |address: &BareJid| {
             let domain = address.domain();
-            // an account at a subdomain belongs to a domain that is no longer served, not to the parent
+            // rights for a domain cover the services and rooms at its subdomains, but not accounts there:
+            // such an account belongs to a separate domain that is no longer served
             let is_service = address.local().is_none() || self.muc_domains.contains(domain);
             has_domain(domain) || is_service && self.owner_of(domain).is_some_and(has_domain)
         };
@@ -79,7 +80,7 @@ impl Modules {
         }
     }
 
-    /// Whether the component at the domain `component` is allowed to do `act`, given its limit to domains.
+    /// Whether the component at the domain `component` may do `act`, given the domains it is limited to.
     pub fn permits_component(&self, component: &str, act: Act<'_>) -> bool {
         let domains = self.component_reach.get(component);
         domains.is_none_or(|domains| self.permits(Caller::Component(domains), act))

@@ -1,7 +1,6 @@
-//! Flow control for clients. The server stops reading from a client while the account exceeds its
-//! rate limit, or while other nodes or the filter have not processed the client's stanzas. It reads slowly
-//! while the queues of the recipients are full, or the cluster lags. Unread data waits in the kernel. The
-//! server still writes to the client.
+//! Flow control for clients. The server stops reading from a client while the account exceeds its rate limit,
+//! or while other nodes or the filter have not processed the client's stanzas. It reads slowly while the
+//! recipients' queues are full, or the cluster lags. Unread data waits in the kernel, and writing goes on.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,8 +20,7 @@ use crate::stream::C2sStream;
 /// Counts what the server reads from one client, to decide when it must pause reading.
 #[derive(Debug, Default)]
 pub struct ClientFlowControl {
-    /// Measures the account's traffic against its rate limit. `None` if the account has no rate
-    /// limit.
+    /// Measures the account's traffic against its rate limit. `None` if the account has no rate limit.
     meter: Option<Arc<SharedTrafficMeter>>,
     backpressure: ClusterBackpressure,
 }

@@ -55,7 +55,7 @@ pub(crate) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EnableRequest {
     pub(crate) is_resumable: bool,
-    /// The longest time for resumption that the client wants.
+    /// For how long, at most, the client wants its stream to stay resumable after a disconnection.
     pub(crate) seconds_max: Option<u32>,
     /// Whether the request was part of the login (XEP-0386). The client then counts all stanzas of the
     /// session.
@@ -66,8 +66,7 @@ pub(crate) struct EnableRequest {
 pub(crate) struct StreamManagementState {
     /// Tracks the stanzas from the client until they can be acknowledged.
     pub(crate) client_tokens: Arc<ClientTokens>,
-    /// The stream's entry in the table of resumable streams, if the client has requested
-    /// resumption.
+    /// The stream's entry in the table of resumable streams, if the client has requested resumption.
     pub(crate) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
     /// Whether the client has resumed as part of its login (XEP-0388). If so, no ping must directly follow
     /// `<success/>`. xmpp.js would answer the ping while it is still verifying `<success/>`. It would not
@@ -141,9 +140,8 @@ fn ack_role(element: &[u8]) -> AckRole {
 }
 
 impl C2sStream<'_> {
-    /// Counts a stanza from the client for later acknowledgement. `bytes` is the stanza as it was
-    /// received. If the stanza is a message, returns its delivery token. Otherwise returns an empty
-    /// token.
+    /// Counts a stanza from the client for later acknowledgement. `bytes` is the stanza as it was received.
+    /// Returns the delivery token of a message, or an empty token for any other stanza.
     pub(crate) fn count_stanza(
         &self,
         bytes: Bytes,
@@ -179,11 +177,8 @@ impl C2sStream<'_> {
         client_tokens.unacknowledged_message(message)
     }
 
-    /// Sends the delayed answer to the client's `<r/>`, even if there is nothing new to
-    /// acknowledge.
-    ///
-    /// The server delays an answer while the client's messages are still being delivered. The
-    /// caller invokes this function when the delay has reached `ACK_DELAY_MAX`.
+    /// Answers the client's `<r/>` after the answer was delayed for `ACK_DELAY_MAX`, even if there is nothing
+    /// new to acknowledge because the client's messages are still being delivered.
     pub(crate) fn send_overdue_ack(&mut self) {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;
@@ -204,8 +199,7 @@ impl C2sStream<'_> {
         if let Some(state) = &mut self.stream_management {
             let waking = items.iter().map(|item| &item.bytes).filter(|bytes| may_wake(bytes));
             let mut unreported = waking.skip(state.reported_count).peekable();
-            // `can_wake` is checked last, because it reads a table, and mostly only presence is
-            // unacknowledged
+            // `can_wake` reads a table, so it is called last: usually only presence is unacknowledged
             if unreported.peek().is_some() && router.hooks.can_wake(&self.session.jid) {
                 let messages: Vec<Bytes> = unreported.cloned().collect();
                 state.reported_count += messages.len();
@@ -235,14 +229,14 @@ impl C2sStream<'_> {
             ("a", Some(state)) => {
                 let h = raw.number("h").ok_or(StreamCondition::BadFormat)?;
                 if connection.acknowledge(h).is_err() {
-                    // the stream error needs an additional element, so it is written here
+                    // write the stream error here, because `StreamCondition` lacks a child that it needs
                     self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
                 }
                 if state.acknowledged.replace(h) != Some(h)
                     && std::mem::take(&mut state.reported_count) > 0
                 {
-                    // cancels a push notification that is not sent yet
+                    // the client is awake, so cancel any push notification that has not been sent yet
                     self.listener.router.hooks.report_connected_client(&self.session);
                 }
                 if let Some(mirror) = self.session.mirror() {
@@ -278,9 +272,9 @@ impl C2sStream<'_> {
 }
 
 impl C2sListener {
-    /// Enables stream management for a new stream, with resumption if the client has requested it.
-    /// Returns the state of stream management and the answer to the client, which is queued already
-    /// unless the request was inline.
+    /// Enables stream management for a new stream, with resumption if the client has requested it. Returns
+    /// the new state and `<enabled/>`. That element is also put into the outbox, unless the request was part
+    /// of the login.
     pub(crate) fn enable_stream_management(
         &self,
         session: &BoundSession,

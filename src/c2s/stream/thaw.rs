@@ -1,8 +1,8 @@
-//! What a stream does first after a standstill of its node. The client might have resumed at another node
-//! meanwhile, and have sent the stanzas that wait in this socket there too.
+//! What a stream does first after a standstill of its node. Meanwhile, the client might have resumed at
+//! another node, and have sent that node the same stanzas that still wait in this socket.
 //!
-//! The stream waits until each member has answered or is lost. If another node has adopted the session, the
-//! stream also waits for the merge. If the session has lost the stream, only the acknowledgements in the
+//! The stream waits until each node has answered or is lost. If another node has adopted the session, the
+//! stream also waits for the merge. If another session now has the stream, only the acknowledgements in the
 //! socket are handled. The same applies if a node is absent and the client has closed the connection without
 //! ending its stream, because the client might have resumed at that node.
 
@@ -44,8 +44,8 @@ async fn is_abandoned(connection: &mut StreamConnection<DeliveryToken>) -> bool 
     false
 }
 
-/// Writes the outbox of `session` until the next event of its connection. Messages that have waited there
-/// during a standstill first get a `<delay/>`. A decision of the filter is reported as
+/// Writes the outbox of `session` to `connection` until the connection has an event. Messages that have
+/// waited in the outbox during a standstill first get a `<delay/>`. A decision of the filter is reported as
 /// `ConnectionEvent::Read`.
 pub(super) fn next_event<'a>(
     connection: &'a mut StreamConnection<DeliveryToken>,
@@ -65,8 +65,7 @@ pub(super) fn next_event<'a>(
                 return Poll::Pending;
             }
         }
-        // this future is made anew at each poll: it has no state, and keeping it would take memory in each
-        // task
+        // create this future anew at each poll: it has no state, and keeping it would cost memory per client
         pin!(connection.next_event_after_pause(session.outbox(), pause)).poll(cx)
     })
 }
@@ -82,10 +81,10 @@ impl C2sListener {
 }
 
 impl C2sStream<'_> {
-    /// Waits until it is known whether this session still has its stream. If it has lost the stream, the
-    /// stanzas that were read are neither handled nor counted. The stanzas of a stream without resumption are
-    /// always handled, because its client does not send them again. This function can read more input into
-    /// the buffer.
+    /// After a standstill, waits until it is known whether this session still has its stream. If not, returns
+    /// an error, and the stanzas that were read are neither handled nor counted. A stream without resumption
+    /// never fails here, because its client would not send these stanzas again. May read more input into the
+    /// buffer.
     pub(super) async fn confirm_ownership(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -112,16 +111,16 @@ impl C2sStream<'_> {
             biased;
             () = wait_for_takeover(Some(takeover)) => self.end_by_takeover(),
             () = self.session.ended() => {
-                // the stanzas of a client that is sent to another node are still accepted
+                // if the session has ended to send its client to another node, still accept the stanzas
                 if self.session.stream.is_moving() {
                     return Ok(());
                 }
                 C2sStreamEnd::Written
             }
             () = decided => {
-                // No member knows whether the client has resumed at an absent node. So if the client has
-                // left, its messages in the socket are not handled: they would get later times than the
-                // messages that it has sent at that node since.
+                // The client might have resumed at an absent node, which cannot be asked. So if the client
+                // has closed this connection, its messages in the socket are not handled: they would get
+                // later timestamps than the newer messages that it has sent through that node.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
                     // stamp the queued messages, which might have become late because nothing was written
                     // during the wait

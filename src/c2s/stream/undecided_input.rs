@@ -30,7 +30,7 @@ const BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub(crate) struct UndecidedInput {
     queue: DecisionQueue<Raw>,
-    /// Limits the wait for the answer to a queued `<r/>`. `None` if no queued `<r/>` is unanswered.
+    /// Fires when a queued `<r/>` of the client must be answered. `None` if no queued `<r/>` is unanswered.
     ack_timer: Option<Pin<Box<Sleep>>>,
     /// Set if the stream or the connection has ended after the waiting elements.
     end: Option<C2sStreamEnd>,
@@ -45,7 +45,7 @@ impl UndecidedInput {
         self.ack_timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(cx))
     }
 
-    /// Whether no further input will be handled.
+    /// Whether the stream or the connection has ended, so that no input follows the waiting elements.
     pub(super) fn has_end(&self) -> bool {
         self.end.is_some()
     }
@@ -135,8 +135,8 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Whether the waiting messages are still routed after the server has ended the session. They are dropped
-    /// if the client will send them again, or if its account is banned or removed.
+    /// Whether the waiting messages must still be routed although the server has ended the session. `false`
+    /// if the client will send them again after a resumption, or if its account is banned or removed.
     fn outlasts_session(&self, input: &UndecidedInput) -> bool {
         let is_closed = matches!(input.end, Some(C2sStreamEnd::Closed));
         let account = self.session.jid.bare();
@@ -145,7 +145,7 @@ impl C2sStream<'_> {
                 || self.listener.accounts.may_be_used(&account) != Ok(false))
     }
 
-    /// Handles what still waits when the server ends the stream. Returns `false` if some input was not
+    /// Handles the elements that still wait when the server ends the stream. Returns whether all were
     /// handled.
     pub(super) async fn finish_undecided(
         &mut self,

@@ -48,8 +48,8 @@ pub(super) fn is_bosh_path(path: &str) -> bool {
     matches!(path.strip_suffix('/').unwrap_or(path), PATH | "/bosh")
 }
 
-/// Forwards a client's HTTP request to the node that has the session. The number identifies the request in a
-/// later `LOST`. That node may hold the request for up to a minute while it waits for data for the client.
+/// Forwards a client's HTTP request to the node that has the session. That node may hold the request for up
+/// to a minute, until it has data for the client. The `u64` identifies the request in a later `LOST` notice.
 const FORWARD: Service<(u64, Bytes), Bytes> =
     Service::new(34, "BOSH request", Codec::POSTCARD, Codec::BYTES)
         .deadline(Duration::from_secs(75));
@@ -84,9 +84,8 @@ const REQUESTS_MAX: usize = 8;
 enum BoshRequestSource {
     /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From another node, which asks the local node to start a session. The other node accepts no
-    /// new clients, for example because it is being drained. The field is the client's IP address
-    /// and port.
+    /// From a node that accepts no new clients, for example because it drains, and so asks this node to start
+    /// the session. The field is the client's IP address and port.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,
@@ -229,8 +228,7 @@ impl C2sListener {
                 let session = self.bosh.sessions.get(sid).map(|session| session.clone());
                 match session {
                     Some(session) => {
-                        // if the session has just ended, dropping `reply` reports that to the
-                        // client
+                        // if the session has just ended, dropping `reply` reports that to the client
                         let _ =
                             session.send(BoshRequest { body: request, bytes: body, reply }).await;
                     }
@@ -364,8 +362,8 @@ impl C2sListener {
         spawn(async move {
             let answer = tokio::select! {
                 answer = self.answer_bosh_request(sender, body) => Some(answer),
-                // this drops the channel for the answer. The session notices that, and keeps its
-                // data until the client repeats the request
+                // The client has disconnected, so drop the channel for the answer. The session notices that,
+                // and keeps its data until the client repeats the request.
                 _ = disconnected => None,
             };
             self.bosh.forwarded.remove(&key);

@@ -38,7 +38,7 @@ const COMMON_HEADERS: [(HeaderName, &str); 4] = [
     (CONNECTION, "close"),
     (ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
     (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // browsers show a video in a page of its own, which needs `media-src`
+    // a browser shows a video by wrapping it in a generated page, which needs `media-src` to load it
     (
         CONTENT_SECURITY_POLICY,
         "default-src 'none'; media-src 'self'; form-action 'none'; frame-ancestors 'none'",
@@ -99,8 +99,7 @@ pub(super) async fn answer(
     answer
 }
 
-/// Finds the upload slot that a request names. Also takes a permit from each of the two limits on
-/// concurrent transfers: the limit for this node, and the limit for the client's IP address.
+/// Finds the upload slot that a request names, and takes the permits for the transfer.
 fn open_slot(
     listener: &C2sListener,
     client: IpAddr,
@@ -211,7 +210,7 @@ async fn get(
 ) -> Result<Response<Body>, FileRefusal> {
     let range = requested_range(request.headers(), slot.size);
     let Range { start, end } = range.clone().unwrap_or(0..slot.size);
-    // the body is never sent for HEAD, so only one byte is requested
+    // a HEAD request gets no body, so read only one byte, which shows whether the file exists
     let read = if request.method() == Method::HEAD { start..start + 1 } else { start..end };
     progress.set_waits_for_server(true);
     let content = uploads.read(&slot, read).await;

@@ -53,8 +53,7 @@ struct HttpConnectionUse {
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
-    /// Notified when a file transfer or a BOSH request begins: the time limit of the negotiation no
-    /// longer applies to the connection.
+    /// Notified when a file transfer or a BOSH request begins, which lifts the time limit for logging in.
     transfer: Notify,
     /// Whether a file transfer or a BOSH request has begun.
     has_transferred: AtomicBool,
@@ -108,7 +107,7 @@ impl PendingClient<'_> {
             }
         };
         let socket = connection.take().ok_or(ClientNegotiationFailure::PeerClosed)?.into_socket();
-        // if this fails, the progress of downloads is only measured less exactly
+        // a failure is ignored: it only makes the detection of stalled downloads less exact
         let _ = socket.tcp().map(|tcp| tcp.set_unsent_bytes_max(UNSENT_BYTES_MAX));
         let (listener, peer, usage) =
             (self.listener, self.address, Arc::new(HttpConnectionUse::default()));
@@ -206,7 +205,7 @@ impl C2sListener {
         if !is_file && pages.is_none() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return answer.map(Body::from);
         }
-        // from here on, the connection counts for the client's address instead of the proxy's
+        // behind a proxy, count this connection against the connection limit of the client's own address
         let permit =
             (client != peer).then(|| self.addresses.admit_connection(client, Instant::now()));
         match permit.transpose() {

@@ -35,7 +35,7 @@ impl HttpProgress {
         self.waits_for_server.store(is_waiting, Ordering::Relaxed);
     }
 
-    /// Whether the client waits for this node.
+    /// Whether the client is waiting for an answer from this node.
     pub(super) fn waits_for_server(&self) -> bool {
         self.waits_for_server.load(Ordering::Relaxed)
     }

@@ -15,8 +15,7 @@ use crate::config::websocket::Config;
 use crate::config::{PublicAddress, bosh};
 use crate::web::host_meta::{self, HostMetaLink};
 
-/// URL paths of the WebSocket. The server announces the first; some clients use the second by
-/// default, or add a slash.
+/// URL paths of the WebSocket. The server announces the first. Some clients use `/ws` or append a slash.
 const WEBSOCKET_PATHS: [&str; 4] = ["/xmpp-websocket", "/ws", "/xmpp-websocket/", "/ws/"];
 
 /// The WebSocket subprotocol (RFC 7395 §3.1).

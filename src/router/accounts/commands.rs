@@ -72,7 +72,7 @@ impl AccountCommands {
             AccountCommand::Password(credentials) => {
                 Ok(accounts.set_credentials(account, credentials).await?.into())
             }
-            // done even if the account does not exist any more: an interrupted removal is continued
+            // also if the account no longer exists, so that an interrupted removal is continued
             AccountCommand::Remove => Ok(self.router.removal.remove_account(account).await?.into()),
             AccountCommand::Ban(reason) => {
                 let confirmation = accounts.set_ban(account, Some(AccountBan::now(reason))).await?;
@@ -119,8 +119,7 @@ impl AccountCommands {
         }
     }
 
-    /// Creates an account, after deleting the remaining data of a former account with the same
-    /// name.
+    /// Creates an account, after deleting the remaining data of a former account with the same name.
     async fn add_account(
         &self,
         account: &BareJid,

@@ -1,5 +1,5 @@
-//! Finishes the changes of contacts that a lost node has stored but not announced
-//! (`accounts/unfinished_changes`).
+//! If a node has stored a change of a contact and is lost before it announces the change, the next home node
+//! sends the roster push and the subscription stanzas (`accounts/unfinished_changes`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::im::{presence, repetitions, roster, subscriptions};
 use crate::request_identity::id_of_effect;
 use crate::route_context::RouteContext;
 
-/// The pause before a search that has failed is repeated.
+/// The pause before a failed search for interrupted changes, or a failed announcement, is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Returns a guard that the caller attaches to the stanzas that announce `change`. When the guard is dropped
@@ -61,7 +61,8 @@ fn finishing(
 /// The changes of lost nodes that this node is finishing.
 type Running = Arc<Mutex<Vec<UnfinishedChange>>>;
 
-/// Searches for interrupted changes whenever the members change or such rows arrive. Runs forever.
+/// Searches for interrupted changes whenever a node joins or leaves, or a row that marks a change as
+/// unfinished arrives. Runs forever.
 pub async fn finish_interrupted_changes(router: Arc<Router>) {
     let has_rows = Arc::new(Notify::new());
     let modules = &router.modules;
@@ -137,8 +138,8 @@ async fn try_to_repeat(
     }
 }
 
-/// Sends the roster push for `change`, and sends the contact those stanzas of the change that still agree
-/// with the subscription state. Returns that state.
+/// Sends the roster push for `change`. Also sends the contact the subscription stanzas of the change, unless
+/// the subscription state has since made them obsolete. Returns the current subscription state.
 async fn announce(
     router: &Router,
     change: &UnfinishedChange,
@@ -177,7 +178,7 @@ async fn announce(
     Ok(state)
 }
 
-/// Delivers the request of `contact` to the available sessions, unless it was answered or is blocked.
+/// Delivers the subscription request of `contact` to the available sessions, unless answered or blocked.
 fn show_request(router: &Router, account: &BareJid, contact: &Contact, transit: &Transit) {
     if let Some(stored) = &contact.subscription.request
         && let Ok(request) = Stanza::parse_bytes(stored.clone())

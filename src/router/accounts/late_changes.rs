@@ -1,4 +1,4 @@
-//! Tells clients of the changes that the database has committed after their requests had failed.
+//! Pushes "late" changes to clients: those that the database has committed after the request had failed.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ pub async fn push_late_changes(router: Arc<Router>) {
     tokio::join!(check_rosters(&router), check_for_extensions(&router));
 }
 
-/// Pushes the roster changes that were committed late. A client would otherwise never get such a change,
-/// because the roster version in its next push already covers it.
+/// Pushes the roster changes that were committed late. Otherwise a client would never get such a change: the
+/// next push gives it a roster version that includes the change, so it would not fetch the roster again.
 async fn check_rosters(router: &Arc<Router>) {
     let unanswered = &router.modules.contacts.unanswered;
     loop {

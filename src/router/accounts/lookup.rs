@@ -30,9 +30,8 @@ fn lookup_queue(account: &BareJid) -> String {
 }
 
 impl Router {
-    /// Whether a stanza to this address has to wait: either the external service must first be
-    /// asked whether the account exists, or earlier stanzas to the account still wait for the
-    /// answer.
+    /// Whether a stanza to this address has to wait: either the external service must first be asked whether
+    /// the account exists, or earlier stanzas to the account still wait for the answer.
     pub(crate) fn needs_account_lookup(&self, to: &Jid) -> bool {
         let accounts = &self.modules.accounts;
         if accounts.auth_services().is_empty() {
@@ -68,7 +67,7 @@ impl Router {
             match looked_up {
                 Ok(()) => router.deliver_to_account(stanza, &to, context),
                 Err(error) => {
-                    // no warning: other servers could flood the log, and `accounts::auth` logs the outage
+                    // not a warning: other servers could flood the log, and `accounts::auth` logs the outage
                     debug!(%account, %error, "cannot find out whether an account exists: returned a stanza to its sender");
                     router.return_to_sender(&stanza, context, error.into());
                 }

@@ -8,7 +8,7 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_ITEMS};
 use jabiru_xmpp::stanza::Stanza;
 
-/// The empty list, if `stanza` asks for the items at a bare address (XEP-0030 §8).
+/// Returns an empty list of items, if `stanza` is a `disco#items` query to a bare address (XEP-0030 §8).
 ///
 /// # Errors
 /// `service-unavailable` for any other stanza (RFC 6121 §8.5.1).

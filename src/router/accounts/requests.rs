@@ -48,8 +48,8 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
     from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
 }
 
-/// Whether `stanza` asks for a change of which other devices learn only by pushes or events. Such a request
-/// is handled again if its node is lost before the pushes or events are safe.
+/// Whether `stanza` asks for a change of which other devices learn only by pushes or events. If the node is
+/// lost before these pushes or events are safe, the request is handled again, so that they are sent again.
 fn is_pushed_change(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Iq(IqType::Set)
         && stanza.child.as_ref().is_some_and(|child| {
@@ -57,8 +57,8 @@ fn is_pushed_change(stanza: &Stanza) -> bool {
         })
 }
 
-/// Whether the sender is known to have blocked the recipient. A block list that cannot be read counts as no
-/// block, because a dropped stanza would never be sent again.
+/// Whether the sender is known to have blocked the recipient. `false` if the block list cannot be read,
+/// because the stanza would otherwise be dropped for good.
 fn is_blocked_by_sender(router: &Router, stanza: &Stanza) -> bool {
     let verdict = router.modules.may_reach(Way::FromAccount(stanza));
     matches!(verdict, HookVerdict::Reject(error) if error.condition == StanzaCondition::NotAcceptable)
@@ -73,12 +73,11 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
     modules.durable.flush().await;
 }
 
-/// Whether a lost node may have stored the change of this repeated subscription stanza without announcing the
-/// change.
+/// Whether a lost node may have stored the change of this repeated subscription stanza but not announced it.
 async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, StoreError> {
     let modules = &router.modules;
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
-    // for a sender on another server there is no row to check, so the change counts as unfinished
+    // a sender on another server has no row here that would tell, so assume that the change is unfinished
     if !modules.serves(from.domain()) {
         return Ok(true);
     }
@@ -86,7 +85,7 @@ async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, Sto
     subscriptions::is_unfinished_at_sender(modules, &from.bare(), &to.bare()).await
 }
 
-/// What the effects of a change inherit from the stanza that has asked for the change.
+/// The state that a stanza which changes an account passes on to the effects of the change, such as pushes.
 #[derive(Debug, Default)]
 struct Cause {
     /// Keeps the asking stanza unacknowledged until the effects have left this node. If this node is lost
@@ -95,7 +94,7 @@ struct Cause {
     is_repeated: bool,
     /// The node that has forwarded the stanza here. `None` if the stanza entered the cluster at this node.
     entry_node: Option<NodeId>,
-    /// Keeps the row of an [`Effect::Finish`] in the store until the effects have arrived.
+    /// Keeps the row that marks the change as unfinished ([`Effect::Finish`]) until the effects have arrived.
     unfinished: Transit,
     /// See [`Effect::Identify`].
     change: ChangeId,
@@ -120,7 +119,7 @@ impl Cause {
         let mut transit = self.transit.clone();
         if !self.unfinished.is_empty() {
             if effect.kind.is_subscription() {
-                // the token keeps the unfinished change's row until the contact's roster has the change
+                // keep the change marked as unfinished until the contact's roster has the change too
                 token = token.with_transit(self.unfinished.clone());
             } else {
                 transit = Transit::of((transit, self.unfinished.clone()));
@@ -129,7 +128,7 @@ impl Cause {
         RouteContext {
             token,
             transit,
-            // the contact's side might be a repetition too, if the lost node was also its home node
+            // the contact's roster might have this change already, if the lost node was its home node too
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
         }
@@ -142,8 +141,7 @@ impl Cause {
 }
 
 impl Router {
-    /// Handles a stanza that is addressed to one of this server's domains, or to the subdomain of
-    /// an extension.
+    /// Handles a stanza that is addressed to one of this server's domains, or to an extension's subdomain.
     pub(crate) fn handle_host_stanza(&self, stanza: Stanza, dedup_id: Option<DedupId>) {
         if let Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Groupchat) =
             stanza.kind
@@ -233,7 +231,7 @@ impl Router {
         to: &BareJid,
         mut context: RouteContext,
     ) {
-        // later stanzas do not wait until the server has answered
+        // drop the transit, so that the sender's later stanzas need not wait for the answer to this one
         if !stanza.kind.is_subscription() {
             context.transit = Transit::default();
         }
@@ -245,7 +243,7 @@ impl Router {
             false => stanza,
         };
         let changes_account = stanza.kind == Kind::Iq(IqType::Set) || stanza.kind.is_subscription();
-        // nothing is stored for a guest; carbons are a flag of its session
+        // refuse a guest's changes, as nothing is stored for guests; carbons only set a flag of the session
         if changes_account
             && is_guest(to.as_str())
             && stanza.child.as_ref().is_none_or(|child| &*child.ns != CARBONS)
@@ -336,7 +334,7 @@ impl Router {
                 || self.modules.durable.store_error().is_some(),
             ..RouteContext::default()
         };
-        // a request that follows a change counts as a change too, so that the next one cannot overtake it
+        // a query that follows a change counts as a change too, so that the next request cannot overtake it
         if stanza.kind == Kind::Iq(IqType::Set) || context.follows_account_change {
             context.token = self.begin_account_change(session);
         }
@@ -349,8 +347,8 @@ impl Router {
     }
 
     /// Returns the token for a stanza with which a client changes its account. This node's rows lack the
-    /// change at first, so the client's queries go to the account's home node. That lasts until the token has
-    /// ended, and this node has written the rows that the home node had sent by then.
+    /// change at first, so the client's queries go to the account's home node until the token has ended and
+    /// this node has written the rows that it had received by then.
     pub(crate) fn begin_account_change(&self, session: &BoundSession) -> DeliveryToken {
         let Some(session) = self.modules.sessions.local(session.number) else {
             return DeliveryToken::default();
@@ -389,8 +387,8 @@ impl Router {
                     let reply_duty =
                         needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
                     router.wait_for_lost_node_changes().await;
-                    // The row of a session can arrive after its request, if changes of rows were lost
-                    // with a link. Without the row, the answer would be dropped.
+                    // The sender's row in the session table can arrive after its request, if a link between
+                    // the nodes has broken. Wait for the row, because the answer would be dropped without it.
                     if context.hops > 0 && is_from_unknown_session(&router, &stanza) {
                         router.modules.cluster.barrier().await;
                     }

@@ -1,14 +1,14 @@
-//! Sessions of a node that was taken for lost and comes back, after it was frozen or cut off.
+//! Handles the return of a node that was taken for lost, after it was frozen or cut off.
 //!
-//! Each other node then sends the returned node a report, which lists its sessions that were adopted. The
-//! returned node holds back new stanzas until it has all reports. A listed session also waits for the merge
+//! Each other node sends the returning node a report, which lists its sessions that were adopted. The
+//! returning node holds back new stanzas until it has all reports. A listed session also waits for the merge
 //! with the adopted session of its stream (`c2s/stream_contest`).
 //!
-//! `catch_up` brings what else the sessions have missed. Events and some messages of rooms may leave no
-//! stored data, so the other nodes keep these in a backlog for the absent node.
+//! `catch_up` brings the sessions the rest of what they have missed, from stored data. Events and some
+//! messages of rooms may not be stored, so the other nodes keep these in a backlog for the absent node.
 //!
 //! A session that moved to another node could miss its report. So a session stays on its node while a report
-//! is due, and otherwise moves only to a node that lacks the same nodes.
+//! is due, and otherwise moves only to a node that counts the same nodes as absent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::EnvelopeCommand;
 use crate::extension::Modules;
 
-/// Tells a node that is back what its sessions have missed.
+/// Sends a returning node the report on its absence, which lists its sessions that were adopted.
 const MISSED: Service<MissedReport, ()> =
     Service::new(131, "what the sessions of a node have missed", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10))
@@ -55,18 +55,18 @@ const MISSED: Service<MissedReport, ()> =
 /// checks for other sessions with the same address.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a node keeps events for an absent one. This is an unmeasured default.
+/// For how long this node keeps a backlog of events for an absent node. This is an unmeasured default.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Maximum size of the events that are kept for an absent node. Further ones are dropped. Unmeasured default.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum number of absent nodes that are remembered: the maximum size of a cluster. The one with
-/// the lowest id is forgotten first.
+/// Maximum number of absent nodes that are remembered, which equals the maximum size of a cluster. The node
+/// with the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
 
-/// Maximum size of [`Absences::waiting_clients`]. Further clients are not noted, so a room may drop the
-/// requests that they sent before this node froze. This is an unmeasured default.
+/// Maximum size of [`Absences::waiting_clients`]. A room may drop the requests that further clients had sent
+/// before this node froze, because it cannot see that they still wait. This is an unmeasured default.
 const WAITING_CLIENTS_MAX: usize = 1_024;
 
 /// How long a session waits for its merge. A merge takes a few round trips. This is an
@@ -95,16 +95,16 @@ pub struct Absences {
     members: RwLock<Arc<ClusterMembers>>,
     /// Number of members whose report may be on its way.
     unreported_count: watch::Sender<usize>,
-    /// After each report that it gets, this node passes a barrier with all members. These are the unfinished
-    /// barriers, by the number of their report. `None` stands for a barrier that has not begun.
+    /// After each report, this node runs a barrier with all nodes, to be sure that it has their reports too.
+    /// These are the unfinished barriers, by the number of the report. `None` if a barrier has not begun.
     returns: Mutex<BTreeMap<usize, Option<BarrierRound>>>,
-    /// Number of all reports so far.
+    /// The number of reports that this node has received since it started.
     report_count: AtomicUsize,
     /// When the latest report of each node has arrived. An entry is kept for [`RECORD_TIME_MAX`].
     reported_at: Mutex<HashMap<NodeId, Instant>>,
     /// The clients whose streams have left this node with open requests since the latest report.
     waiting_clients: Mutex<BTreeSet<Jid>>,
-    /// This node's sessions whose clients have logged out elsewhere, as reported, with their bind stamps.
+    /// This node's sessions, with their bind stamps, whose clients have reportedly logged out elsewhere.
     logged_out: Mutex<BTreeMap<SessionNumber, u64>>,
     backlog_warning: Mutex<LogRateLimiter>,
 }
@@ -182,7 +182,8 @@ impl Absences {
         }
     }
 
-    /// Looks for logouts of the absent nodes' clients. Must be called in order with the cluster's events.
+    /// Searches `changes` of the session table for logouts of clients that have a session on an absent node.
+    /// Must be called in order with the cluster's events.
     pub(crate) fn note_logouts(&self, changes: &[RowChange]) {
         for absence in self.by_node.write().values_mut() {
             changes.iter().for_each(|change| absence.logouts.note(change));
@@ -201,7 +202,7 @@ impl Absences {
         self.by_node.read().get(&node).is_some_and(|absence| absence.adopted.contains(&number))
     }
 
-    /// Keeps a PEP event that a lost node has not acknowledged in that node's backlog. Ignores other stanzas.
+    /// If `returned` is a PEP event that a lost node has not acknowledged, adds it to that node's backlog.
     pub(crate) fn note_undelivered(&self, returned: &ReturnedEnvelope) {
         if matches!(returned.header.command, EnvelopeCommand::PepEvent { .. })
             && let Ok(Stanza { from: Some(account), .. }) =
@@ -252,7 +253,7 @@ impl Absences {
         let former = std::mem::replace(&mut *self.members.write(), Arc::clone(members));
         for member in members.others() {
             let node = member.node.id;
-            // if the loss of `node` is not settled yet, the events for its backlog are still parked
+            // the node's unacknowledged PEP events may still be parked, so add them to its backlog first
             self.router.adoption.for_each_parked(node, |parked| self.note_undelivered(parked));
             let absence = self.by_node.write().remove(&node);
             let is_met_again =
@@ -266,7 +267,7 @@ impl Absences {
                 stand_ins.retain(|session| {
                     session.stream.adoption().is_some_and(|from| from.node == node)
                 });
-                // a session that is handed over is never merged, and its successor would wait in vain
+                // a handed-over session is never merged, so demanding a merge would only delay its successor
                 stand_ins.retain(|session| !session.stream.is_handed_over());
                 self.demand_merges(node, stand_ins, absence.since.elapsed());
                 self.report(node, absence);
@@ -307,7 +308,7 @@ impl Absences {
         });
     }
 
-    /// Whether this node was given up, and has not heard from all members since.
+    /// Whether this node was given up by another node, and has not heard from all nodes since.
     pub(crate) fn is_returning(&self) -> bool {
         !self.returns.lock().is_empty()
     }
@@ -319,12 +320,12 @@ impl Absences {
         returns.values().any(|round| round.as_ref().is_none_or(|round| !round.is_passed_by(node)))
     }
 
-    /// A number that rises whenever a node says that it had given this one up.
+    /// A number that rises whenever another node reports that it had given this node up.
     pub(super) fn report_count(&self) -> usize {
         self.report_count.load(Ordering::SeqCst)
     }
 
-    /// The nodes that have said after `start` that they had given this one up.
+    /// The nodes whose report that they had given this node up has arrived after `start`.
     pub fn given_up_by(&self, start: Instant) -> Vec<NodeId> {
         let reported_at = self.reported_at.lock();
         reported_at.iter().filter(|(_, at)| **at > start).map(|(node, _)| *node).collect()
@@ -343,7 +344,7 @@ impl Absences {
         self.waiting_clients.lock().contains(jid)
     }
 
-    /// Waits until the members that may have taken this node for lost have said so.
+    /// Waits until this node has the report of each node that may have taken it for lost.
     pub async fn wait_for_reports(&self) {
         let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
     }
@@ -358,8 +359,8 @@ impl Absences {
         true
     }
 
-    /// Waits until no other member has a session with the address of the session `number`, for at most
-    /// `MERGE_TIME_MAX`. A stream can have more than two sessions, so one merge may not decide who has it.
+    /// Waits, for at most `MERGE_TIME_MAX`, until no other node has a session with the same address as the
+    /// session `number`. A stream can have more than two sessions, so one merge may not decide which stays.
     pub async fn wait_for_rivals(&self, number: SessionNumber) {
         let Some(session) = self.modules.sessions.local(number) else { return };
         let has_rival = || {
@@ -395,7 +396,8 @@ impl Absences {
         (has_all_reports && !session.stream.awaits_merge()).then_some(nodes)
     }
 
-    /// Whether none of `nodes` is a member here. A session that moves here would miss a member's report.
+    /// Whether all `nodes` are absent for this node too. If one is already back, a session that moves here
+    /// would miss that node's report.
     pub async fn are_absent(&self, nodes: &[NodeId]) -> bool {
         for node in nodes {
             // this node may be about to notice the loss
@@ -450,22 +452,23 @@ impl Absences {
             if !has_fork {
                 going_on.push(session);
             } else if session.mirror().is_some() {
-                // the merge with its adoption brings all that this session has missed
+                // the merge with the adopted session of its stream brings all that this session has missed
                 unmerged.push(session);
             } else {
                 ended_count += usize::from(self.end(&session));
             }
         });
         log_ended(from, ended_count);
-        // a session that is handed over is never merged, and its successor would wait in vain
+        // a handed-over session is never merged, so demanding a merge would only delay its successor
         unmerged.retain(|session| !session.stream.is_handed_over() || self.has_logged_out(session));
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
         self.await_merges(from, unmerged, report.time, Self::go_on_unmerged);
         self.router.presence.catch_up_with(from, report.time);
     }
 
-    /// Makes `sessions` hold back new stanzas until each is merged with its stream's session from `node`, and
-    /// ends those whose merge does not come. Skips sessions that were merged within the past `time`.
+    /// Makes each of `sessions` hold back new stanzas until it is merged with the other session of its
+    /// stream, on `node`. Ends it if the merge does not come. Skips sessions that were merged within the last
+    /// `time`.
     pub(crate) fn demand_merges(
         self: &Arc<Self>,
         node: NodeId,
@@ -525,7 +528,8 @@ impl Absences {
     }
 
     /// Completes if the session that was adopted from the copy of `session` has ended, so that no merge will
-    /// come. The sessions of one report share `has_rows`, so that this node waits for the rows only once.
+    /// come. All sessions of one report share `has_rows`, so that this node waits only once for the other
+    /// nodes' rows in the session table.
     async fn wait_until_unrivalled(
         &self,
         session: &BoundSession,
@@ -541,7 +545,7 @@ impl Absences {
             };
             has_rows.get_or_init(fetch_rows).await;
             let rows = cluster.tables().sessions.find(session.jid.as_jid().bare_str());
-            // the copy may have moved to a node that is still out of reach
+            // while a node is silent, the adopted session might be on that node, where its row is not visible
             if rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
                 && !session.stream.awaits_predecessor()
                 && !self.has_silent_nodes()
@@ -574,8 +578,8 @@ impl Absences {
         }
     }
 
-    /// Ends a session without writing its queue, because the client would then skip the stanzas that it has
-    /// missed. Returns `false` if the session has ended or was handed over already.
+    /// Ends a session without writing its queue to the client, which would otherwise skip the older stanzas
+    /// that the session has missed. Returns `false` if the session has ended or was handed over already.
     pub fn end(&self, session: &BoundSession) -> bool {
         if session.stream.is_handed_over() || self.modules.sessions.local(session.number).is_none()
         {

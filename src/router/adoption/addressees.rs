@@ -1,6 +1,6 @@
-//! If an adoption takes several turns, an account with a waiting message is adopted first, like an account
-//! whose client waits (`waiting_clients`). Otherwise the push notification for the message would be late,
-//! because an adopted session causes none until it is released.
+//! Finds the accounts for which a message waits while their sessions are being adopted, so that they are
+//! adopted first, like accounts whose clients wait (`waiting_clients`). An adopted session causes no push
+//! notification until its adoption has ended, so in a long adoption (`turns`) the notification would be late.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::waiting_clients::PARKED;
 use super::{Adoption, Loss};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 
-/// The accounts whose sessions this node adopts from a lost one.
+/// Tracks which of the accounts that this node adopts from a lost node have got a message.
 #[derive(Debug)]
 pub(super) struct Addressees {
     without_message: Mutex<HashSet<Box<str>>>,
@@ -47,15 +47,16 @@ impl Addressees {
     }
 }
 
-/// Whether a stanza lets its addressee be adopted first. Messages of rooms do not, because one message of a
-/// large room would favour all accounts.
+/// Whether the recipient of `stanza` should be adopted first. Messages of rooms do not count, because one
+/// message of a large room would move all accounts to the front.
 fn is_urgent(stanza: &[u8]) -> bool {
     may_wake(stanza) && !matches!(written_attribute(stanza, b" type='"), b"groupchat" | b"headline")
 }
 
 impl Adoption {
-    /// Lets an account in `turns` be adopted first when it gets a message. After each turn, the caller must
-    /// signal the returned channel, to start a search of the parked envelopes. A full channel does no harm.
+    /// Starts tasks that move an account in `turns` to the front when it gets a message. After each turn, the
+    /// caller must signal the returned channel, which starts a search of the parked envelopes for such
+    /// messages. If the channel is full, a search is already due.
     pub(super) fn watch_for_messages(
         self: &Arc<Self>,
         lost: NodeId,

@@ -1,4 +1,5 @@
 //! The sessions that this node has adopted from a lost node, and which of them still need parked envelopes.
+//! To "release" a session means to end its adoption, so that it delivers stanzas and can be resumed.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ pub(super) struct Adoptees {
     pub(super) all: AdoptedSessions,
     /// The sessions that were released ahead of the rest, because their clients were waiting.
     ahead: HashSet<SessionNumber>,
-    /// What the sessions in `ahead` have got already: pairs of a session and the hash of an envelope.
+    /// The envelopes that sessions in `ahead` have already got, as pairs of session and envelope hash.
     written: HashSet<(SessionNumber, u64)>,
     /// The sessions that are not in `ahead`. Fixed when the first parked envelope is passed on to this node.
     rest: Option<Arc<Recipients>>,
@@ -27,7 +28,7 @@ pub(super) struct Recipients {
     choice: Choice,
 }
 
-/// Sessions by their numbers on this node.
+/// Selects the recipients by the numbers that their sessions have on this node.
 #[derive(Debug)]
 enum Choice {
     Only(HashSet<SessionNumber>),

@@ -2,9 +2,8 @@
 //! later session leaves no row. Without these notes, the returning node would assume that the client of its
 //! own session is only asleep.
 //!
-//! The notes are in memory. If all nodes that have them end before the absent node is back, its
-//! session stays until its time to resume is over. The only alternative is to end the sessions of
-//! all sleeping clients of that node.
+//! The notes are only in memory. If they are lost before the absent node is back, that node keeps such a
+//! session until it expires. The only alternative is to end the sessions of all its sleeping clients.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +20,7 @@ pub(super) struct Logouts(BTreeMap<Box<str>, AbsentSession>);
 struct AbsentSession {
     number: SessionNumber,
     bound: u64,
-    /// Rows with a lower bind stamp are ignored, because they are not the client's latest session.
+    /// The lowest bind stamp that the client's latest session can have. Rows with a lower stamp are ignored.
     latest: u64,
     has_logged_out: bool,
 }
@@ -34,7 +33,7 @@ impl Logouts {
             sessions.entry(entry.row.jid.clone()).or_insert(AbsentSession {
                 number: entry.number,
                 bound: entry.row.bound,
-                // ignores mere adoptions, which raise the stamp by less than `STAMP_STEP`
+                // skip sessions that were adopted but not resumed: an adoption adds less than `STAMP_STEP`
                 latest: entry.row.bound.saturating_add(STAMP_STEP),
                 has_logged_out: false,
             });
@@ -50,8 +49,7 @@ impl Logouts {
             && row.bound >= session.latest
         {
             session.latest = row.bound;
-            // if a disconnected session expires, that is no logout: its client may have gone back to the
-            // absent node
+            // the expiry of a disconnected session is no logout: its client may be back at the absent node
             session.has_logged_out = change.new.is_none() && row.flags & DISCONNECTED == 0;
         }
     }

@@ -1,8 +1,8 @@
 //! Sends errors for the requests that a lost node had received and not answered. Clients do not send these
 //! requests again, and would wait for ever.
 //!
-//! An adopted session sends the errors only when it is resumed, so a client that stays at a frozen node gets
-//! only the true answers. A request that was already running can still be answered after the error.
+//! An adopted session sends the errors only when it is resumed. So a client that stays connected to a frozen
+//! node gets no errors, only that node's answers. A request that was running can be answered after its error.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl Adoption {
         }
     }
 
-    /// Fails the open requests that the node `lost` has received, in streams that moved here before the loss.
+    /// Fails the open requests that `lost` had received from clients whose streams have since moved here.
     pub(super) fn fail_inherited_requests(self: &Arc<Self>, lost: NodeId) {
         for session in self.modules.sessions.all_local() {
             if !self.open_requests(&session).iter().any(|request| request.node == lost) {

@@ -31,8 +31,9 @@ pub(super) const SUCCESSORS: Service<NodeId, Vec<SessionNumber>> =
         .repeatable();
 
 impl Adoption {
-    /// Removes from `copies` and returns those to adopt. The latest session comes first, so that a successor
-    /// is preferred to its predecessor. `rows` are the rows of the resumable sessions of `node`.
+    /// Returns the sessions to adopt, and removes their copies from `copies`. The latest session comes first,
+    /// so that a successor is preferred to its predecessor. `rows` are the resumable sessions of the lost
+    /// `node`.
     pub(super) async fn lost_sessions(
         &self,
         node: NodeId,
@@ -77,7 +78,8 @@ impl Adoption {
         lost
     }
 
-    /// Finds the original session for each of a lost node's `rows` that was an adoption and is not `adopted`.
+    /// Among a lost node's `rows`, finds the sessions that this lost node had made by adoption, and maps each
+    /// to its original session. Skips the rows that another node has `adopted` in turn.
     pub(super) fn find_originals(
         &self,
         rows: &[TableEntry<SessionRow>],
@@ -95,8 +97,8 @@ impl Adoption {
         originals
     }
 
-    /// If the node `owner` has adopted the session `row`, and no client has resumed it, returns the session
-    /// from whose copy it was made. Returns `None` while that original session's node is away.
+    /// If `row` is a session that the node `owner` made by adoption, and no client has resumed it, returns
+    /// the original session, from whose copy it was made. Returns `None` while the original's node is away.
     pub(super) fn original_of(&self, owner: NodeId, row: &SessionRow) -> Option<SessionRef> {
         let account = row.jid.split('/').next().unwrap_or_default();
         let entries = self.modules.cluster.tables().sessions.find(account);
@@ -109,8 +111,8 @@ impl Adoption {
         original.map(session_ref)
     }
 
-    /// Ends this node's adopted sessions whose stream had a second session among the `lost` ones, which no
-    /// node has adopted. The adopted session lacks the stanzas that only the second session had.
+    /// Ends each adopted session on this node whose stream had a second session in `lost`, the sessions that
+    /// no node has adopted. The adopted session lacks the stanzas that only the second session had.
     pub(super) fn end_incomplete_streams(&self, lost: &[TableEntry<SessionRow>]) {
         let (sessions, table) = (&self.modules.sessions, &self.modules.cluster.tables().sessions);
         for TableEntry { row, .. } in lost {

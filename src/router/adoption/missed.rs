@@ -56,7 +56,7 @@ fn named_sessions(command: &EnvelopeCommand, node: NodeId) -> Option<Vec<Session
     }
 }
 
-/// A clone of the token of a room's envelope. Such a token ends when its last clone is completed.
+/// A clone of the token of a room's envelope, completed on drop. The token ends with its last clone.
 struct RoomReceipt(EnvelopeToken);
 
 impl Drop for RoomReceipt {
@@ -103,8 +103,8 @@ impl Adoption {
         None
     }
 
-    /// Sends a returned message to the [`Self::originals`] of its sessions. Routing the message again is not
-    /// enough, because routing drops carbon copies, and messages that another device has got.
+    /// Sends a message that a lost node has not acknowledged to the [`Self::originals`] of its recipients.
+    /// Routing it again is not enough: routing drops carbon copies, and messages that another device has got.
     fn send_to_originals(&self, returned: &ReturnedEnvelope) {
         let EnvelopeCommand::Sessions(all) = &returned.header.command else { return };
         if returned.header.dedup_id.is_none() || !StanzaClass::of(&returned.content).is_message() {
@@ -118,8 +118,8 @@ impl Adoption {
         }
     }
 
-    /// Like [`Self::send_to_originals`], for the messages in the `queue` of an adopted session that ends
-    /// without a merge. Other nodes have sent these messages only to the adopted session.
+    /// Sends the messages in the `queue` of an adopted session that ends without a merge to the original
+    /// session of its stream. The original lacks them, because other nodes sent them only to the adopted one.
     pub(super) fn send_queue_to_original(
         &self,
         session: &BoundSession,
@@ -146,7 +146,7 @@ impl Adoption {
         self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
     }
 
-    /// Passes an envelope for `lost` on to `to`. Holds `receipt` until a second node has the stanzas.
+    /// Passes an envelope for the node `lost` on to the node `to`. Holds `receipt` until two nodes have it.
     fn send_missed(
         &self,
         to: NodeId,
@@ -163,7 +163,7 @@ impl Adoption {
             return;
         }
         let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
-        // `Received` must suffice: an adopted session gets its copy only after these envelopes
+        // do not wait for the adopted session's copy, because that copy is made only after these envelopes
         let token = StanzaEnvelopeToken::with_receipt(
             token,
             0,
@@ -209,7 +209,7 @@ impl Adoption {
     }
 
     /// Gives the sessions `numbers` their stanzas from the `parked` envelopes, ahead of the other adopted
-    /// sessions. Returns the sessions that it has served: none if the envelopes are already being passed on.
+    /// sessions. Returns these sessions, or none if the nodes have already begun to pass the envelopes on.
     pub(super) fn write_ahead(
         &self,
         lost: NodeId,
@@ -285,8 +285,8 @@ impl Adoption {
         }
     }
 
-    /// Writes a stanza to the adopted `sessions` that its envelope names. If none takes it, it is routed
-    /// again, unless `is_taken` says that a session has got it earlier.
+    /// Writes a stanza to the adopted `sessions` that its envelope lists. If no session takes the stanza, it
+    /// is routed again, unless `is_taken` says that a session has got it earlier.
     fn write_named<'a>(
         &self,
         sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
@@ -306,7 +306,7 @@ impl Adoption {
                 is_taken = true;
                 continue;
             }
-            // the sender keeps a message until the client or the offline store has it
+            // share the token, so that the sending node keeps a message until the client or mailbox has it
             let kept = if class.is_message() {
                 self.router.offline.token_of_uncertain(session, &bytes, dedup_id, token.share())
             } else {
@@ -366,7 +366,7 @@ impl Adoption {
     }
 }
 
-/// The router as extensions get it for a parked PEP event: it writes only to the given adopted sessions.
+/// The router as extensions see it for a parked PEP event: it writes only to the given adopted sessions.
 #[derive(Debug)]
 struct ForAdopted(Arc<Router>, Arc<Recipients>);
 

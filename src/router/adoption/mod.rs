@@ -1,4 +1,4 @@
-//! Adoption: when a node is lost, the backup nodes of its resumable sessions go on with them.
+//! Adoption: when a node is lost, the backup nodes of its resumable sessions continue these sessions.
 //!
 //! 1. The rows of those sessions linger, so stanzas are still addressed to the lost node. They come
 //!    back at once, and are parked behind the envelopes that the node had not acknowledged.
@@ -76,14 +76,14 @@ const ADOPTED: Service<NodeId, Vec<SessionNumber>> =
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
-/// Asks a node to answer when it has passed on all that it had for the sessions of this lost node.
+/// Asks a node to answer when it has passed on all stanzas that it had for the given lost node's sessions.
 const AWAIT_MISSED: Service<NodeId, ()> =
     Service::new(130, "last stanzas for a lost node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
 /// Asks a node to answer when it has adopted its share of the sessions of all lost nodes, including nodes
-/// that it is about to give up. The answer is `true` if the asked node had an unsettled loss.
+/// that it is about to give up. The answer is `true` if the asked node was still handling the loss of a node.
 const AWAIT_ADOPTIONS: Service<(), bool> =
     Service::new(132, "adoptions that are under way", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
@@ -97,8 +97,8 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(15);
 /// takes less than a second, and Smack waits 5 s for an answer. This is an unmeasured default.
 const NOTICE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of requests to a node that does not answer within `STEP_TIME_MAX`, for example because it
-/// adopts very many sessions. An adopted session waits long enough for two steps with all their tries.
+/// How often a request is sent to a node that does not answer within `STEP_TIME_MAX`, for example because it
+/// adopts very many sessions. An adopted session waits long enough for all tries of two such requests.
 const STEP_TRIES_MAX: usize = 8;
 
 /// Maximum number of envelopes that are parked for one lost node: as many as the send queue to a node holds.
@@ -106,7 +106,7 @@ const STEP_TRIES_MAX: usize = 8;
 const PARKED_MAX: usize = 262_144;
 
 /// The longest stall that this node can have without being given up. Other nodes give it up after 600 ms of
-/// silence, which includes a tick and the gap between two heartbeats.
+/// silence, but the usual gap between two heartbeats and one timer tick already use up part of that time.
 const SHORT_STALL_MILLIS_MAX: u64 = 425;
 
 /// Carries out the steps at the top of this file for each lost node.
@@ -116,7 +116,7 @@ pub struct Adoption {
     pub(crate) modules: Arc<Modules>,
     /// The backup nodes of this node's sessions, and the copies of other nodes' sessions.
     pub backups: Arc<SessionBackups>,
-    /// What the sessions of lost nodes miss.
+    /// Tracks absent nodes, and what their sessions miss until the nodes are back.
     pub absences: Arc<Absences>,
     losses: Mutex<HashMap<NodeId, Arc<Loss>>>,
     /// The recently lost nodes. An entry stays after the loss is settled here, because other nodes may not
@@ -124,7 +124,7 @@ pub struct Adoption {
     lately_lost: Mutex<Vec<(NodeId, Instant)>>,
 }
 
-/// The loss of a node, until it is settled.
+/// The state of the adoption for one lost node. The loss is "settled" when all steps are done.
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
@@ -145,7 +145,7 @@ struct Loss {
     adopters: OnceLock<Adopters>,
 }
 
-/// A wish to adopt this account's sessions first. The channel closes when the adopted sessions exist.
+/// A request to adopt this account's sessions first. The channel closes when the adopted sessions exist.
 type Wish = (Box<str>, oneshot::Sender<()>);
 
 /// The nodes that have adopted sessions of a lost node.
@@ -164,7 +164,7 @@ enum Stage {
     Adopted,
     /// This node has passed on its last envelope, and no row of the lost node lingers.
     Forwarded,
-    /// This node has also forwarded the rest of the streams that it was handing over to the lost node.
+    /// This node has also forwarded all stanzas of the streams that it was handing over to the lost node.
     Drained,
     Settled,
 }
@@ -227,8 +227,8 @@ impl Adoption {
         }
     }
 
-    /// If this node has never met `node`, waits until the members have heard from `node` or have adopted its
-    /// sessions. This node parks no envelopes for an unknown node, so stanzas sent earlier could be lost.
+    /// If this node has never met `node`, waits until the other nodes have heard from `node` or have adopted
+    /// its sessions. Stanzas sent before that could be lost: this node parks nothing for an unknown node.
     pub async fn wait_for_unmet_node(&self, node: NodeId) {
         let is_met = self.modules.cluster.members().contains(node)
             || self.router.node_changes.is_known(node)
@@ -262,8 +262,9 @@ impl Adoption {
             || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
     }
 
-    /// The lost `node` may itself have adopted sessions of a node that is back. Maps each of them to its
-    /// original session, which must get their messages. Leaves out those that were resumed or adopted again.
+    /// Maps the sessions that the lost `node` had itself adopted to their original sessions, if the
+    /// originals' node is back. The originals must get the messages for these sessions. Leaves out sessions
+    /// that were resumed or adopted again.
     pub fn originals(&self, node: NodeId) -> Arc<HashMap<SessionNumber, SessionRef>> {
         let loss = self.loss_of(node);
         let adopters = loss.as_ref().and_then(|loss| loss.adopters.get());
@@ -286,8 +287,8 @@ impl Adoption {
         is_adopting
     }
 
-    /// Waits until all members have noticed the latest losses, also those of the `unanswered` nodes.
-    /// Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
+    /// Waits until all nodes have noticed the recent losses of nodes, including any loss of an `unanswered`
+    /// node. Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
     pub async fn wait_until_losses_are_noticed(&self, unanswered: &[NodeId]) -> bool {
         let noticed = async {
             for &node in unanswered {
@@ -308,7 +309,7 @@ impl Adoption {
         lost
     }
 
-    /// Adopts the sessions of `account` ahead of others. The result completes when they exist.
+    /// Adopts the sessions of `account` ahead of others. The returned future completes when they are adopted.
     pub fn adopt_first(&self, account: &str) -> impl Future<Output = ()> + use<> {
         let mut turns = Vec::new();
         for loss in self.losses.lock().values() {
@@ -374,14 +375,15 @@ impl Adoption {
         let was_given_up = self.was_given_up(node, loss.is_after_standstill);
         let mut current = self.loss_or(node, &loss);
         spawn(async move {
-            // The node may have come back and been lost again. Its former loss stays registered until that is
-            // settled, because the nodes wait for each other's stages of the former loss.
+            // If the node has come back and is lost again, first wait until its former loss is settled. That
+            // loss must stay registered until then, because other nodes wait for this node to reach its
+            // stages.
             while !Arc::ptr_eq(&current, &loss) {
                 current.reach(Stage::Settled).await;
                 current = this.loss_or(node, &loss);
             }
-            // if the other nodes have given this node up, they have adopted newer copies or reported these
-            // sessions as lost
+            // if the other nodes had given this node up, its copies are outdated and are not adopted: those
+            // nodes have adopted newer copies, or have reported the sessions as lost
             let outdated =
                 if was_given_up.await { std::mem::take(&mut copies) } else { HashMap::new() };
             let resumable = this.adopt_here(node, &loss, copies, wished).await;
@@ -404,7 +406,8 @@ impl Adoption {
         let is_returning = self.absences.is_returning_to(node);
         let former = self.modules.cluster.members();
         async move {
-            // when a node counts as silent, any reports that this node was given up have already arrived
+            // after a standstill, wait for reports that this node was given up, unless `node` counts as
+            // silent: by then, such reports have already arrived
             if is_returning || !is_after_standstill || former.is_silent(node) {
                 return is_returning;
             }
@@ -415,7 +418,7 @@ impl Adoption {
         }
     }
 
-    /// Whether a long stall has ended within the time that it takes to notice a loss.
+    /// Whether this node has recently stalled for so long that other nodes may have given it up.
     fn has_stalled_long(&self) -> bool {
         self.modules.cluster.history.entries().iter().any(|entry| {
             let ClusterHistoryEvent::Stalled { milliseconds } = entry.event else { return false };
@@ -448,7 +451,7 @@ impl Adoption {
                     adopters.by_number.insert(number, adopter.id);
                 }
             }
-            // the rows of the adopted sessions take the place of those that linger
+            // wait for the rows of the adopted sessions, which replace the lingering rows
             cluster.barrier().await;
         }
         self.absences.note_adopted(node, adopters.by_number.keys().copied());
@@ -477,7 +480,7 @@ impl Adoption {
         if !loss.adoptees.lock().all.is_empty() {
             self.ask_all(AWAIT_MISSED, node).await;
             cluster.barrier().await;
-            // a node that has not answered may have had the other session of a handover
+            // a node that has not answered may be lost too, and may have had the other session of a handover
             self.wait_until_no_rows_linger().await;
             let rest = loss.adoptees.lock().rest(node);
             for_each_caught(rest.sessions.values(), |session| self.release(session));
@@ -486,7 +489,7 @@ impl Adoption {
     }
 
     /// If the adopted `session` was the successor in an unfinished handover, returns the node that has the
-    /// predecessor, or the adoption of the predecessor.
+    /// predecessor, or that has adopted the predecessor.
     pub fn node_of_predecessor(&self, session: &BoundSession) -> Option<NodeId> {
         let lost = session.stream.adoption()?.node;
         let (jid, stamp) = (session.jid.as_jid(), session.adopted_stamp());
@@ -500,13 +503,13 @@ impl Adoption {
     /// lost node.
     fn release(&self, session: &Arc<BoundSession>) {
         if session.stream.adoption().is_none() {
-            // `session` is the successor of a lost session, and has got that session's queue from its copy.
-            // It keeps waiting for predecessors, because a live node may be handing a later one over to it.
+            // `session` was not adopted: it is the successor of a lost session, whose queue it got from the
+            // copy. Do not end its wait for a predecessor: a live node may be handing the stream over to it.
             session.stream.apply(StreamEvent::Merge(Instant::now()));
             self.router.presence.exchange_again(session);
             return;
         }
-        // a member would have finished its handover by now, so the predecessor's node is lost too
+        // a live node would have finished its handover by now, so the predecessor's node is lost too
         if self.node_of_predecessor(session).is_some_and(|node| node != self.router.me()) {
             return self.absences.end_after_second_fault(session);
         }
@@ -547,7 +550,7 @@ impl Adoption {
         }
         let this = Arc::clone(self);
         let loss = Arc::downgrade(loss);
-        // serves the clients that ask to resume until the loss is settled, which closes the channel
+        // until the loss is settled and the channel closes, release sessions whose clients ask to resume
         spawn(async move {
             while let Some(wish) = wishes.recv().await
                 && let Some(loss) = loss.upgrade()

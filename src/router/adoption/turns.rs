@@ -1,9 +1,9 @@
-//! The order in which a node adopts the sessions of a lost one: a few accounts at a time, and first
-//! those whose clients wait. Does no I/O.
+//! The order in which a node adopts the sessions of a lost node: in "turns" of a few accounts each, and first
+//! the accounts whose clients wait. Does no I/O.
 //!
-//! The other sessions get their parked envelopes only when all are adopted. Releasing them turn by turn would
-//! read all envelopes once for each turn, and the waiting clients would wait behind that. No client has asked
-//! for those sessions, so the wait delays only push notifications for the messages of rooms.
+//! Sessions whose clients do not wait get their parked envelopes only after the last turn. Otherwise all
+//! envelopes would be read once per turn, which would delay the waiting clients. The price is only that push
+//! notifications for the messages of rooms come later.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! Ends the adoption of sessions whose clients wait, ahead of the other sessions of their lost node.
+//! Releases (ends the adoption of) sessions whose clients wait, ahead of the other sessions of the lost node.
 //!
 //! When all nodes and the rooms know an adopted session, nothing more is parked for it. This node then reads
 //! the parked envelopes of all nodes, writes the session's stanzas, and releases the session. The envelopes
@@ -70,7 +70,7 @@ impl Adoption {
         }
         for (node, call) in calls {
             let Ok((successors, envelopes)) = call.await else {
-                // gives up if `node` is still a member; a node that is lost too is skipped
+                // skip `node` if it is lost too; otherwise its envelopes are missing, so release nothing
                 cluster.barrier_with(node).await;
                 if cluster.members().contains(node) {
                     return None;
@@ -80,7 +80,7 @@ impl Adoption {
             numbers.retain(|number| !successors.contains(number));
             parked.entry(node).or_default().extend(envelopes);
         }
-        // a node may have answered with no envelopes because it has just passed them on: wait for them
+        // a node answers with no envelopes if it has just passed them on, so wait until those have arrived
         cluster.barrier().await;
         if cluster.members().contains(lost) {
             return None;

@@ -19,7 +19,7 @@ use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem::{self, Finder};
 use serde::{Deserialize, Serialize};
 
-/// The feature of an archive that replaces retracted messages.
+/// The service discovery feature of an archive that replaces retracted messages by tombstones.
 pub const TOMBSTONES: &str = "urn:xmpp:message-retract:1#tombstone";
 
 /// Corrections of messages (XEP-0308).
@@ -36,7 +36,7 @@ pub const IDENTIFYING: [(&str, &str); 4] = [
     ("x", MUC_USER),
 ];
 
-/// Built once, because every message is searched.
+/// Finds the namespace of retractions in a message's bytes. Built once, because every message is searched.
 static RETRACTION_FINDER: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new("urn:xmpp:message-retract:"));
 
@@ -54,13 +54,13 @@ pub struct Retraction {
 impl PostcardValue for Retraction {}
 
 /// Finds the messages to which retractions refer, among the messages of one account from the newest to the
-/// oldest. Each retraction has a label `T`.
+/// oldest. The caller gives each retraction a label `T`, and gets the label back when the message is found.
 #[derive(Debug)]
 pub struct RetractionSearch<'a, T> {
     owner: &'a BareJid,
     /// The retractions whose message has not been found, by direction and target.
     open: HashMap<(String, String), Vec<T>>,
-    /// The targets of all retractions so far.
+    /// The ids to which the added retractions refer, including those whose message was found.
     targets: HashSet<String>,
 }
 
@@ -72,9 +72,9 @@ fn target<'a>(children: &'a [View<'_>]) -> Option<Cow<'a, str>> {
     retraction(children)?.attribute("id")
 }
 
-/// A key for the author and the recipient of a message of the account `owner`. It has bare addresses, because
-/// any device of an account can retract. The occupants of a room share one bare address, so the key also
-/// identifies the occupant.
+/// Returns a key that identifies the author and the recipient of a message in the archive of `owner`. The key
+/// has bare addresses, because any device of an account can retract. If the author is an occupant of a room,
+/// the key also has the occupant's id or nickname, because all occupants share one bare address.
 fn direction(message: &Stanza, children: &[View<'_>], owner: &BareJid) -> Option<String> {
     let (from, to) = message.from.as_ref().zip(message.to.as_ref())?;
     let is_of_room = children.iter().any(|child| child.is("x", MUC_USER));
@@ -169,8 +169,8 @@ impl<'a, T: Copy> RetractionSearch<'a, T> {
         message.inspect(|children| self.check_children(message, children)).ok()?
     }
 
-    /// A quick test without parsing, because a search can pass a whole archive. Searching the bytes is safe,
-    /// because names of elements cannot be written with character references.
+    /// Whether a retraction might refer to `message`. Does not parse, because a search can cover a whole
+    /// archive. Searching the bytes is safe: names of elements cannot be written with character references.
     fn may_mean(&self, message: &Stanza) -> bool {
         let has = |name: &str| memmem::find(&message.payload, name.as_bytes()).is_some();
         message.id.as_deref().is_some_and(|id| self.targets.contains(id))

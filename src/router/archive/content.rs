@@ -32,7 +32,7 @@ pub fn is_archivable_in_room(message: &Stanza) -> bool {
     Description::of(message).is_archived_in_room()
 }
 
-/// The child whose `id` names the message that is retracted (XEP-0424, also before version 0.4).
+/// Returns the child whose `id` names the retracted message (XEP-0424, also in its form before version 0.4).
 pub fn retraction<E: Inspect>(children: &[E]) -> Option<&E> {
     let retraction = children.iter().find(|element| element.is("retract", RETRACTION));
     retraction.or_else(|| children.iter().find(|element| Part::of(*element) == Part::Retraction))

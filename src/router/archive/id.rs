@@ -12,8 +12,8 @@ use jabiru_store::table::RowKey;
 /// second half is the random number.
 const DIGITS: usize = 16;
 
-/// Upper bound for the time in a real archive id (year 2255). A random id can have the same form, so this
-/// helps to tell the two apart.
+/// Upper bound for the time in a real archive id (year 2255). An id that this server has not made can have
+/// the same format, and is mostly recognised by a time beyond this bound.
 pub const ID_MICROS_MAX: u64 = 1 << 53;
 
 /// The id of an archived message. Ids sort in the order of the archive.
@@ -32,7 +32,7 @@ pub struct ArchiveId {
 pub struct InvalidArchiveId;
 
 impl ArchiveId {
-    /// The id of the message `dedup_id` at this time.
+    /// Creates the id of the message with the deduplication id `dedup_id`, archived at the time `micros`.
     pub fn new(micros: u64, dedup_id: DedupId) -> Self {
         Self { micros, suffix: dedup_id.bits() }
     }

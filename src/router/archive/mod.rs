@@ -49,7 +49,7 @@ use crate::archive::rooms::{
 /// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
 
-/// Text of the error for a message that is refused because too many wait for the disks.
+/// Text of the error for a message that is refused because too many messages are waiting to be written.
 pub const DISKS_BEHIND: &str =
     "the disks of this server are too slow at the moment: try again later";
 
@@ -86,15 +86,14 @@ pub struct OldMessageCounts {
     pub next: Option<String>,
 }
 
-/// A page of an archive, as [`MessageArchive::query`] returns it. Part of the protocol between
-/// nodes.
+/// A page of an archive, as [`MessageArchive::query`] returns it. Part of the protocol between nodes.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueriedPage {
     /// The oldest first.
     pub messages: Vec<QueriedMessage>,
     /// Whether no page follows in the direction of the query.
     pub is_last: bool,
-    /// The cursor for the next page. If `None`, the id of the last message selects that page.
+    /// The cursor for the next page. If `None`, the caller uses the id of this page's last message instead.
     pub cursor: Option<String>,
 }
 
@@ -122,7 +121,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Whether an account's archive would take a message of the conversation `with`. Any node may ask.
+    /// Whether the archive of `account` would store `message`, exchanged with `with`. Works on any node.
     ///
     /// # Errors
     /// [`StoreError`] if the account's preferences cannot be read.
@@ -136,8 +135,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Ok(false)
     }
 
-    /// The id of the message with this deduplication id, if it is one of the latest 1,024 of a room's
-    /// archive. It may not be on disk yet: [`Self::flush`] waits until it is.
+    /// Returns the archive id of the message with `dedup_id`, if it is among the latest 1,024 in the archive
+    /// of `room`. The message may not be on disk yet: [`Self::flush`] waits until it is.
     fn find_latest<'a>(
         &'a self,
         room: &'a BareJid,
@@ -191,20 +190,21 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(vec![None; places.len()])))
     }
 
-    /// Stores a `period` in which nodes were apart. A client that has already read past its beginning might
-    /// lack messages, so archives return the messages of that period to it again. Works on any node.
+    /// Stores a `period` in which nodes were apart. A client that has read its archive past the period's
+    /// start might have missed messages, so its later queries return that period's messages again. Works on
+    /// any node.
     fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
         let _ = period;
         Box::pin(ready(Ok(())))
     }
 
-    /// The size of the messages that wait for the disks. `None` while the disks keep up.
+    /// The size of the messages that are waiting to be written to disk. `None` while the disks keep up.
     fn backlog_bytes(&self) -> Option<usize> {
         None
     }
 
-    /// Checks that the disks can take another message. Must be called before a message is added. A message
-    /// that `is_delivered_anyway` would only be missing from the archive, so its limit is twice as high.
+    /// Checks that the disks can take another message. Must be called before a message is added. The limit is
+    /// doubled if `is_delivered_anyway`: a refusal would not stop that message, only leave it unarchived.
     ///
     /// # Errors
     /// The error for the sender, if too many messages wait for the disks.
@@ -230,8 +230,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns `sending` with a time that is not before those of the earlier messages of `sender`. A room
-    /// calls this for each message, in the order in which it handles them.
+    /// Raises the time of `sending`, if needed, so that it is not before that of any earlier message of
+    /// `sender`. A room calls this for each message, in the order in which it handles them.
     fn order_in_room(&self, room: &BareJid, sender: &Jid, sending: Sending) -> Sending {
         let _ = (room, sender);
         sending
@@ -329,9 +329,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Removes a room's archive, and the room's stored setting that turns archiving on or off.
-    /// Called when a room ends or is destroyed, and before a room is created. With [`Clearing::Nothing`],
-    /// returns the position of the last message, in microseconds.
+    /// Removes the messages of a room's archive that `clearing` selects, and the room's stored setting that
+    /// turns archiving on or off. Called when a room ends or is destroyed, and before a room is created. With
+    /// [`Clearing::Nothing`], returns the time of the last archived message, in microseconds since 1970.
     fn clear_room<'a>(
         &'a self,
         room: &'a BareJid,
@@ -355,8 +355,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 
-    /// Reads the page that `query`, a `<query/>` of XEP-0313, selects in the archive of an account
-    /// or a room. The caller may see everything.
+    /// Reads the page that `query`, a `<query/>` of XEP-0313, selects in the archive of an account or a room.
+    /// No access rules are applied.
     fn query<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -376,7 +376,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(()))
     }
 
-    /// Finds the message that clients know by `id` in the archive of an account or a room.
+    /// Finds the message that clients know by `id`, with its other versions, in the archive of `owner`.
     fn find_versions<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -388,7 +388,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
 
     /// Replaces all versions of `message` in an account's archive by tombstones that refer to `retraction`.
     /// `message` can be from the archive of the other party. Returns `None` if this archive lacks the
-    /// message. The caller must then call `Erasures::raise`.
+    /// message. Afterwards, the caller must call `Erasures::raise` to erase the other copies of the text.
     fn remove_message<'a>(
         self: Arc<Self>,
         account: &'a BareJid,
@@ -399,10 +399,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Counts the old messages of accounts and rooms, and returns one page of the counts. `from`
-    /// names the page's first account or room, and is empty for the first page. A message is old if
-    /// it was archived earlier than `before`, in microseconds since 1970. May be called at any
-    /// node.
+    /// Counts the old messages of accounts and rooms, and returns one page of the counts. `from` names the
+    /// page's first account or room, and is empty for the first page. A message is old if it was archived
+    /// earlier than `before`, in microseconds since 1970. May be called at any node.
     fn old_messages<'a>(
         &'a self,
         before: u64,
@@ -429,9 +428,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores the imported messages among `rows`, as [`Self::import_message`] has converted them.
-    /// Returns the rows that the caller must write to the durable tables. May be called at any
-    /// node.
+    /// Stores the imported messages among `rows`, as [`Self::import_message`] has converted them. Returns the
+    /// rows that the caller must write to the durable tables. May be called at any node.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,

@@ -42,16 +42,16 @@ pub enum Meaning {
 pub struct OutlinedMessage {
     /// Where the message is in the archive.
     pub place: ArchiveId,
-    /// The time that clients are told, in microseconds since 1970.
+    /// The message's timestamp as clients see it, in microseconds since 1970.
     pub micros: u64,
-    /// The other party: a bare address, or an occupant for a private message. In the archive of a
-    /// room, the real and bare address of the sender.
+    /// The other party: a bare address, or an occupant's address for a private message through a room. In the
+    /// archive of a room, this is the bare JID of the sender's account.
     pub with: Arc<str>,
     /// In the archive of a room, the sender's address in the room.
     pub occupant: Option<Arc<str>>,
     /// Whether the owner of the archive has sent the message. Always `false` in a room.
     pub is_sent: bool,
-    /// What the message does.
+    /// What the message does to its conversation.
     pub meaning: Meaning,
     /// The id that clients know from the archive (XEP-0359).
     pub archive_id: MessageName,
@@ -69,8 +69,8 @@ pub struct Outline {
 }
 
 impl OutlinedMessage {
-    /// When the message was added to the archive, which can be after it was sent. If the difference exceeds
-    /// the longest possible wait, a clock was wrong, and the time of sending is returned instead.
+    /// When the message was added to the archive, which can be after it was sent. If it was added more than
+    /// `WAIT_MICROS_MAX` later, a clock was wrong, and the time of sending is returned instead.
     pub fn placed_micros(&self) -> u64 {
         // adds a millisecond, because the time of a message that has waited is rounded down to milliseconds
         let latest = self.micros.saturating_add(Sending::WAIT_MICROS_MAX + 1_000);
@@ -99,8 +99,7 @@ impl MessageName {
     }
 }
 
-/// Whether a message shows that its sender has read the conversation, so that the sender's unread count can
-/// fall.
+/// Whether a message shows that its sender has read the conversation, which may lower their unread count.
 pub fn is_reading(message: &Stanza) -> bool {
     message.inspect(Meaning::of).is_ok_and(|meaning| meaning != Meaning::Other)
 }

@@ -1,4 +1,4 @@
-//! The messages of an archive from a span of time, for the sessions that have missed them.
+//! Types for reading an archive's messages from a span of time, for sessions that have missed them.
 
 use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
@@ -37,9 +37,9 @@ pub enum Coverage {
     /// Nothing is missing, as far as the reading node knows.
     #[default]
     Whole,
-    /// A member of the cluster has not sent its records.
+    /// A live node has not sent its records of the archive, so messages may be missing.
     Partial,
-    /// The result has all records of the current members, but the archive's keepers are absent.
+    /// The result has the records of all live nodes, but the archive's keepers are absent.
     Reachable,
 }
 
@@ -63,7 +63,7 @@ pub struct PeriodPage {
     pub messages: Vec<PeriodMessage>,
     /// The part of the period that remains to be read, if any.
     pub rest: Option<Period>,
-    /// How much of the archive the node had.
+    /// Whether the reading node had all records of the archive.
     #[serde(skip)]
     pub coverage: Coverage,
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::config::ArchivePolicy;
 
-/// What a restore does with the rows of all tables of archives.
+/// How the tables of archives are treated when a backup is restored.
 pub const BACKUP: BackupPolicy = BackupPolicy::RestoredAfterLoss("archive entries");
 
 /// The preferences of accounts and rooms that have chosen any.
@@ -35,8 +35,7 @@ pub struct ArchivePreferences {
 impl PostcardValue for ArchivePreferences {}
 
 impl ArchivePreferences {
-    /// Creates preferences in which `default` applies to all addresses: `always` and `never` are
-    /// empty.
+    /// Creates preferences in which `default` applies to all addresses: `always` and `never` are empty.
     pub fn of(default: ArchivePolicy) -> Self {
         Self { default, always: Vec::new(), never: Vec::new() }
     }

@@ -1,4 +1,4 @@
-//! What an archive reports when an operator removes one of its messages, and whose message that is.
+//! Types for an operator's removal of an archived message, and a check of which account has written it.
 
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;

@@ -21,8 +21,8 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem::Finder;
 
-/// How long after its login a client may send messages again. It may first read its archive and enter its
-/// rooms. This is an unmeasured default.
+/// For how long after its login a client's messages can be repetitions from its former session. A client may
+/// first read its archive and enter its rooms before it repeats them. This is an unmeasured default.
 const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
 
 static DELAY_NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
@@ -54,11 +54,11 @@ impl NamedMessage {
         Some(Self { name, content, body, is_encrypted })
     }
 
-    /// Whether this message repeats `earlier`. A room may have added elements to `earlier`. The caller
-    /// compares the addresses.
+    /// Whether this message repeats `earlier`. The caller must compare the addresses.
     ///
-    /// A client builds the stanza anew, so the elements beside a text may differ, and a ciphertext always
-    /// does. A different text with the same UUID is a different message.
+    /// The UUIDs must be equal. A client builds a repetition anew, so the rest need not be identical: it is
+    /// enough that both messages are encrypted, that their bodies are equal, or that `earlier` has all
+    /// elements of this message. A room may have added further elements to `earlier`.
     pub fn repeats(&self, earlier: &Self) -> bool {
         let mut others = earlier.content.iter();
         self.name == earlier.name

@@ -31,7 +31,7 @@ impl RoomArchiveState {
         }
     }
 
-    /// Moves the position forward to `micros`, unless `micros` is so far ahead that a clock was wrong.
+    /// Moves the next position forward to the time `micros`, unless that is too far ahead to be a true time.
     #[must_use]
     pub fn not_before(self, micros: u64) -> Self {
         let Self::On(position) = self else { return self };
@@ -56,7 +56,7 @@ pub struct ArchivedRoomMessage {
 }
 
 impl ArchivedRoomMessage {
-    /// The id that the occupants know. The room writes it at the end of the message.
+    /// The archive id that the occupants have got, from the `<stanza-id/>` that the room has appended.
     pub fn known_id(&self) -> Option<ArchiveId> {
         let tag = self.message.get(memmem::rfind(&self.message, b"<stanza-id ")?..)?;
         let value = tag.get(memmem::rfind(tag, b" id=")?..)?.split(|byte| *byte == b'\'').nth(1)?;
@@ -64,8 +64,8 @@ impl ArchivedRoomMessage {
     }
 }
 
-/// When a message for a room has entered the cluster. This time is part of the message's id. So every home
-/// node gives the message the same id, and a late message has the same stamp on both sides of a split.
+/// The time at which a message for a room entered the cluster. It is part of the message's id, so that every
+/// home node gives the message the same id, and a late message has the same stamp on both sides of a split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sending {
     /// In microseconds since 1970, by the clock of the node where the message entered the cluster.
@@ -75,16 +75,16 @@ pub struct Sending {
 }
 
 impl Sending {
-    /// The time in a message's id is at most this much earlier than its position in the archive. The limit
-    /// is below the distance at which an archive treats a message as displaced (`archive/store/record.rs`).
+    /// The time in a message's id is at most this much earlier than the time of its position in the archive.
+    /// With a much larger gap, the archive would treat the message as displaced (`archive/store/record.rs`).
     pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
-    /// If a message has waited no longer than this, the time in its id can be its position. After a longer
-    /// wait, a former home node may have assigned later positions. This is an unmeasured default.
+    /// A message that reaches its room within this time can be placed in the archive at the time in its id.
+    /// After a longer wait, a former home node may have assigned later positions. Unmeasured default.
     pub const PROMPT_MICROS_MAX: u64 = 100_000;
 
-    /// The time in the id of the message that gets `position`. It does not decrease from one message of a
-    /// sender to the next, however long they have waited, because devices sort by it.
+    /// Returns the time for the id of a message that is archived at `position`. Devices sort by this time, so
+    /// it never decreases from one message of a sender to the next, however long they have waited.
     pub fn id_micros(self, position: ArchivePosition) -> u64 {
         self.micros.clamp(position.micros.saturating_sub(Self::WAIT_MICROS_MAX), position.micros)
     }
@@ -104,13 +104,13 @@ pub enum SenderVisibility {
 pub enum Clearing {
     /// All messages, including earlier ones that only absent nodes have.
     All,
-    /// The messages that this room shows now. A namesake on absent nodes keeps its own messages.
+    /// Only the messages that this room shows. A namesake on absent nodes keeps its own messages.
     Own(RoomReader),
     /// No messages, because they may belong to a room that goes on at absent nodes.
     Nothing,
 }
 
-/// The room for which an archive is read. It decides which private messages are shown.
+/// Identifies the room that reads an archive, so that a namesake's private messages are not shown in it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RoomReader {
     /// The founder of the room.
@@ -132,11 +132,11 @@ impl RoomReader {
 pub struct Founder(pub u32);
 
 impl Founder {
-    /// The founder of data that was imported, written by 0.2.0, or said in an open room. It matches every
-    /// founder.
+    /// Matches every founder. Used for data that was imported or written by version 0.2.0, and for the
+    /// messages of an open room.
     pub const ANY: Self = Self(0);
 
-    /// The last byte of a value with a founder. It is neither UTF-8 nor the end of a number in postcard.
+    /// Marks a stored value that has a founder appended. No string or number in postcard ends in this byte.
     const END: u8 = 0xff;
 
     /// The founder of a new room. It has 31 bits, so that it fits into the tag of an archived message.
@@ -156,7 +156,7 @@ impl Founder {
         Self(u32::try_from(stable_hash(bytes) >> 33).unwrap_or(1).max(1))
     }
 
-    /// Whether the two founders are known to belong to different rooms. `ANY` differs from no founder.
+    /// Whether the two founders are known to belong to different rooms. `false` if either is `ANY`.
     pub fn differs_from(self, other: Self) -> bool {
         self != other && self != Self::ANY && other != Self::ANY
     }

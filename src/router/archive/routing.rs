@@ -28,9 +28,9 @@ const CLOCK_SLACK: Duration = Duration::from_secs(1);
 /// `archive_on_this_node` and `resend_to_archive`, which handle envelopes between nodes. They are
 /// needed even while archiving is off here, because another node may have it turned on.
 pub trait ArchiveRouting: fmt::Debug + Send + Sync {
-    /// Archives a message for its sender, an account of this server, and then sends copies of it to
-    /// the sender's other sessions. Returns `false`, and does nothing, if the message does not
-    /// belong in the sender's archive. `archive_id` gets the message's id there.
+    /// Archives a message for its sender, an account of this server, and then sends copies of it to the
+    /// sender's other sessions. Returns `false`, and does nothing, if the message does not belong in the
+    /// sender's archive. The message's id in that archive is sent to `archive_id`.
     fn archive_for_sender(
         &self,
         router: &Router,
@@ -76,8 +76,7 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
 }
 
 impl Router {
-    /// Returns the hooks of the archive extension, or `None` if this server does not archive
-    /// messages.
+    /// Returns the hooks of the archive extension, or `None` if this server does not archive messages.
     pub fn archive_routing(&self) -> Option<&Arc<dyn ArchiveRouting>> {
         self.local_router.archive_routing().filter(|_| self.archive().is_on())
     }
@@ -98,9 +97,8 @@ impl Router {
         entries.iter().filter(|it| bound_at(it.row.bound) >= archived).map(session_ref).collect()
     }
 
-    /// Handles a message that another node has sent to this node to be archived. If this node has
-    /// no archive extension, nothing is archived, but the message or its carbon copies are still
-    /// delivered.
+    /// Handles a message that another node has sent to this node to be archived. If this node has no archive
+    /// extension, nothing is archived, but the message or its carbon copies are still delivered.
     pub(crate) fn receive_for_archive(
         &self,
         message: Stanza,

@@ -5,7 +5,7 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 /// The field of XEP-0431.
 pub const FIELD: &str = "{urn:xmpp:fulltext:0}fulltext";
 
-/// Maximum size of the words of a search, and their number. Unmeasured defaults.
+/// Maximum size of a search text in bytes, and maximum number of its words. Unmeasured defaults.
 const BYTES_MAX: usize = 512;
 const WORDS_MAX: usize = 16;
 

@@ -1,4 +1,4 @@
-//! Refuses a message that fits into no record of an archive, before it is delivered.
+//! Refuses a message that is too large to be archived, before it is delivered.
 
 use jabiru_store::log::record::VALUE_BYTES_MAX;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -7,10 +7,11 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::content::{is_archivable, is_archivable_in_room};
 
-/// Space for the fields of a record, and for the ids and the nickname that a room adds.
+/// Space that a record needs beyond the message: its own fields, and the ids and nickname that a room adds.
 const RECORD_BYTES: usize = 1 << 10;
 
-/// A message fits if its content, `id` and language are within this size, even if all characters are escaped.
+/// If a message's content, `id` and language total at most this size, it fits into a record however many
+/// characters must be escaped, so its exact size is not computed.
 const SMALL_BYTES_MAX: usize = VALUE_BYTES_MAX / 8;
 
 /// Returns an error if `message` is too large for an archive. `is_archived` says whether its sender or

@@ -16,13 +16,12 @@ use memchr::memmem::Finder;
 
 use crate::archive::id::ArchiveId;
 
-/// Search messages for the name and the namespace of `<stanza-id/>`. Built once, because every
-/// message is searched.
+/// Finders for the name and the namespace of `<stanza-id/>`. Built once, because every message is searched.
 static NAME: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("stanza-id"));
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(STANZA_ID));
 
-/// The size of a `<stanza-id/>` without its address. It must be exact, because only a full `Vec` becomes
-/// `Bytes` without another allocation.
+/// The size of a `<stanza-id/>` without the value of `by`. It must be exact: converting a `Vec` to `Bytes`
+/// needs another allocation if the `Vec` has spare capacity.
 const ELEMENT_BYTES: usize = "<stanza-id xmlns='' by='' id=''/>".len() + STANZA_ID.len() + 32;
 
 /// Error: the message has a forged `<stanza-id/>` that cannot be removed. Contains the unchanged
@@ -46,7 +45,8 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
     }
 }
 
-/// The payload without the ids whose `by` satisfies `is_forged`; `None` if it has none.
+/// Returns the payload without the `<stanza-id/>` elements whose `by` satisfies `is_forged`, or `None` if it
+/// has no such elements.
 ///
 /// # Errors
 /// The error for the sender, if one cannot be removed.
@@ -54,8 +54,8 @@ pub(crate) fn without_ids_by(
     message: &Stanza,
     is_forged: impl Fn(&Jid) -> bool,
 ) -> Result<Option<Bytes>, StanzaError> {
-    // The name is searched first, because most messages have the namespace for their `<origin-id/>`. Unlike a
-    // namespace, a name cannot be written with character references.
+    // Search for the name first: the namespace is also that of `<origin-id/>`, which most messages have.
+    // Searching the bytes is safe, because a name cannot be written with character references.
     if NAME.find(&message.payload).is_none()
         || ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE))
     {
@@ -99,7 +99,7 @@ pub(crate) fn find_stanza_id<'a, E: Inspect>(children: &'a [E], by: &str) -> Opt
 
 /// Adds the id that the message has in the account's archive.
 pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stanza {
-    // nearly every message gets one: an `Element` would cost several allocations
+    // write the bytes directly: this runs for nearly every message, and an `Element` allocates several times
     let bytes = message.payload.len() + account.as_str().len() + ELEMENT_BYTES;
     let mut payload = Vec::with_capacity(bytes);
     payload.extend_from_slice(&message.payload);

@@ -18,23 +18,23 @@ use serde::{Deserialize, Serialize};
 use super::appended;
 use crate::archive::period::Period;
 
-/// Margin before the absence of a silent node: stanzas may have stopped reaching the node this long before it
-/// was last heard.
+/// The absence of a silent node is taken to begin this long before the node was last heard, because stanzas
+/// may have stopped reaching it by then.
 const SILENCE_MICROS: u64 = 10_000_000;
 
 /// The same margin for a node whose links were closed. It also covers the difference between clocks. This is
 /// an unmeasured default.
 const SLACK_MICROS: u64 = 1_000_000;
 
-/// A lost node that was not heard for longer than this counts as silent, however its loss was noticed,
-/// because closed links are noticed sooner. This is an unmeasured default.
+/// A lost node counts as silent if it was not heard for longer than this before its loss was noticed. Closed
+/// links would have been noticed sooner. This is an unmeasured default.
 const UNNOTICED_MICROS_MAX: u64 = 700_000;
 
-/// How long after a meeting a session and its adopted copy may both exist: twice the wait for their merge.
+/// How long a stream can keep two sessions after their nodes meet again: twice the wait for their merge.
 const UNMERGED_MICROS_MAX: u64 = 10_000_000;
 
-/// While an absence lasts, its stored end is at least this far in the future, because a node cannot note the
-/// time of its own death. The end moves in growing steps, so a week takes about a hundred writes.
+/// While an absence lasts, its stored end is kept at least this far in the future, so that the stored period
+/// is complete if this node dies. The end moves in growing steps, so a week takes about a hundred writes.
 const LEAD_MICROS: u64 = 2_000_000;
 
 /// Maximum number of absences, and of debts. The oldest are forgotten.
@@ -48,12 +48,12 @@ pub(super) struct Absence {
     pub(super) process: Option<NodeId>,
     pub(super) is_silent: bool,
     pub(super) period: Period,
-    /// This node, and the members that were taking copies of its data when the absence began. Emptied when
-    /// this node has compared its absences with `node`. The entry then serves only for comparing with others.
+    /// This node, and the nodes that were taking copies of its data when the absence began. Emptied once this
+    /// node and `node` have compared their absences. The entry then matters only for comparisons with others.
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
-    /// The first part of the period, in which this node had not noticed the loss yet.
+    /// The length of the first part of the period, in which this node had not noticed the loss yet.
     #[serde(skip)]
     pub(super) unnoticed_micros: u64,
     /// Whether the process was lost without having handed over its work.
@@ -81,7 +81,7 @@ pub(super) struct Debt {
 pub(super) struct Ledger {
     pub(super) absences: Vec<Absence>,
     pub(super) debts: Vec<Debt>,
-    /// The debts whose rounds have ended while this node lacked files of its archives.
+    /// The debts whose rounds ran while this node lacked archive files, and so may have missed messages.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "appended")]
     pub(super) deferred: Vec<Debt>,
 }
@@ -93,7 +93,7 @@ impl Absence {
         Period { first: self.period.first.saturating_sub(margin), ..self.period }
     }
 
-    /// From when the node was last heard, until shortly after its loss was noticed.
+    /// The period from when the node was last heard until shortly after its loss was noticed.
     fn time_of_loss(&self) -> Period {
         let last = self.period.first.saturating_add(self.unnoticed_micros + SLACK_MICROS);
         Period { last, ..self.period }
@@ -105,8 +105,8 @@ impl Absence {
 }
 
 impl Ledger {
-    /// Notes a change of the members. Returns whether a new member might have run apart from this node.
-    /// `unnoticed_micros` returns for how long a lost member has not been heard.
+    /// Records that nodes have joined or left. Returns whether a joined node might have run apart from this
+    /// node. `unnoticed_micros` returns for how long a lost node has not been heard.
     pub(super) fn note_members(
         &mut self,
         former: &ClusterMembers,
@@ -159,11 +159,11 @@ impl Ledger {
                 debt.is_swept = false;
                 may_owe = true;
             }
-            // after an ordinary restart, a node serves only when it has met this one
+            // the node may have run apart, unless it is still joining after an ordinary restart
             may_owe |= absence.is_silent
                 || absence.process.is_none()
                 || member.state != NodeState::Joining;
-            // a process that is back may have been frozen, and then has noted no absence itself
+            // if the same process is back, it may have been frozen, and would then have recorded no absence
             let is_same_process = absence.process == Some(member.node.id);
             absence.is_silent |= is_same_process;
             if is_same_process || has_served_apart(member) {
@@ -176,18 +176,18 @@ impl Ledger {
         may_owe || !separations.is_empty()
     }
 
-    /// To be called when a node is lost. Reopens the debts that have had no round and had ended shortly
-    /// before the node was `last_heard`. The node may still have had adopted sessions that were not merged,
-    /// and the stanzas for these sessions were lost with it.
+    /// To be called when a node is lost. Lets the periods of those debts grow again that have had no round
+    /// yet, and had ended shortly before the node was `last_heard`. The node may still have had adopted
+    /// sessions that were not merged, and the stanzas for these sessions were lost with it.
     fn reopen_periods(&mut self, last_heard: u64) {
         for debt in self.debts.iter_mut().filter(|debt| !debt.is_swept) {
             debt.is_lasting |= debt.period.last.saturating_add(UNMERGED_MICROS_MAX) >= last_heard;
         }
     }
 
-    /// For each restarted node that was lost together with another node, returns the time around its loss. An
-    /// archived message may then have been on its way to a session or its copy, and no third node would send
-    /// it again.
+    /// For each restarted node that was lost together with another node, returns the period around its loss.
+    /// Sessions must catch up on that period: an archived message may have been on its way between the two
+    /// lost nodes, and no third node would send it again.
     fn joint_losses(&self, present: &ClusterMembers, now: u64) -> Vec<(NodeName, Period)> {
         let mut found = Vec::new();
         for absence in self.absences.iter().filter(|one| one.is_lasting && one.is_abrupt) {
@@ -218,7 +218,7 @@ impl Ledger {
         if self.absences.iter().any(|known| known.is_lasting && known.node == *node) {
             return;
         }
-        // a member that is leaving, or whose disk fails, is no company: it takes no copies of new data
+        // leave out nodes that are joining, leaving or have a failing disk: they take no copies of new data
         let company = members.iter().filter(|it| it.node.id == members.me() || is_settled(it));
         self.absences.push(Absence {
             node: node.clone(),
@@ -256,9 +256,9 @@ impl Ledger {
         }
     }
 
-    /// Notes that the ended absences of `node` in `told` have been compared. They stay as one entry while an
-    /// overlapping absence of a third node is not compared yet, because the third node may have counted on
-    /// the data of `node`.
+    /// Records that this node and `node` have compared the ended absences that `told` lists. These absences
+    /// are joined into one entry. It is kept while an overlapping absence of a third node is not compared
+    /// yet, because that comparison needs to know since when `node` has lacked this node's data.
     pub(super) fn note_compared(&mut self, node: &NodeName, told: &Testimony, now: u64) {
         let is_done = |one: &mut Absence| {
             one.node == *node
@@ -281,7 +281,7 @@ impl Ledger {
             .retain(|one| !one.is_compared() || open.iter().any(|it| it.overlaps(one.period)));
     }
 
-    /// Ends the lasting periods. To be called after a barrier with the present members.
+    /// Ends the periods of the debts that are still growing. To be called after a barrier with all nodes.
     pub(super) fn end_periods(&mut self, now: u64) {
         for debt in self.debts.iter_mut().filter(|debt| debt.is_lasting) {
             debt.period.last = debt.period.last.max(now);
@@ -305,19 +305,20 @@ impl Ledger {
         }
     }
 
-    /// The next period for which sessions have to catch up. The latest comes first: sessions hold back
-    /// messages for it, and an earlier one may wait for an archive that is out of reach.
+    /// The next period for which sessions have to catch up. The latest period comes first, because sessions
+    /// hold back new messages until its round ends, and an earlier period may wait for an unreachable
+    /// archive.
     pub(super) fn next_period(&self) -> Option<Period> {
         latest_period(self.debts.iter().filter(|debt| !debt.is_swept).map(|debt| debt.period))
     }
 
-    /// Whether a member has an absence that is not compared yet, and so might still turn into a debt.
+    /// Whether a node that is back has an absence that is not compared yet, and so might turn into a debt.
     pub(super) fn awaits_comparison(&self, members: &ClusterMembers) -> bool {
         self.absences.iter().any(|one| !one.is_compared() && members.named(&one.node).is_some())
     }
 }
 
-/// The end that a lasting absence gets at `now`.
+/// The future time to store at `now` as the end of an absence that still lasts (see `LEAD_MICROS`).
 fn end_ahead(period: Period, now: u64) -> u64 {
     now + 2 * LEAD_MICROS + now.saturating_sub(period.first) / 8
 }
@@ -360,8 +361,8 @@ impl Testimony {
         periods
     }
 
-    /// Returns the start of the separation: the time at which this node lost the last member of the other
-    /// side. The other side has all that this node stored before then.
+    /// Returns the start of the separation: the time at which this node lost the last node of the other side.
+    /// The other side has all that this node stored before then.
     fn apart_since(&self, earlier: &Absence, later: &Absence) -> u64 {
         let is_relevant = |one: &&Absence| {
             let had_caught_up = one.is_compared() && one.period.last < later.with_margin().first;

@@ -1,5 +1,5 @@
-//! Brings the end of accounts (`router/account_end`) to the listeners on all nodes, and waits for
-//! their answers.
+//! Tells the listeners on all nodes (`router/account_end`) that accounts have ended, and waits for their
+//! answers. A "holder" is an account whose rows refer to an ended account.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::account_end::{AccountEndListener, EndedAccounts};
 /// same topic and begins with an address. No address begins with this byte.
 const MARK: u8 = 0xFF;
 
-/// Maximum number of accounts in one event, and of holders in one request. An address has at most
-/// 2 KiB, so a request fits into one frame.
+/// Maximum number of ended accounts in one announcement, and of holders in one request. An address has at
+/// most 2 KiB, so a request fits into one frame.
 pub(super) const ADDRESSES_MAX: usize = 250;
 
 /// Calls the listeners of a node. The listeners keep running after the deadline, so a repeated request finds
@@ -77,13 +77,13 @@ impl AccountRemoval {
         self.listeners.get().cloned().unwrap_or_default()
     }
 
-    /// Tells all listeners on all members that accounts have ended. Returns `false` if a holder may have been
-    /// missed: a node is away, this node may lack rows of another node, or the members have changed during
-    /// the call.
+    /// Tells all listeners on all nodes that accounts have ended. Returns `false` if a holder may have been
+    /// missed: a node is away, this node may lack rows of another node, or a node has joined or left
+    /// meanwhile.
     pub(super) async fn announce_end(&self, ended: EndedAccounts) -> Result<bool, ChangeError> {
         let (ended, members) = (Arc::new(ended), self.modules.cluster.members());
         let has_all_rows = self.is_synced_with_all();
-        // the search reads this node's disk, which may get rows later than other disks
+        // the listeners search this node's disk for holders, so wait until it has all received rows
         self.modules.durable.flush().await;
         let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
             members.iter().map(|member| (member.node.id, Vec::new())).collect_map();
@@ -124,7 +124,7 @@ impl AccountRemoval {
         }
     }
 
-    /// Calls this node's listeners for another node.
+    /// Calls this node's listeners at the request of another node.
     pub(crate) fn answer_account_end(
         self: &Arc<Self>,
         request: AccountEndRequest,

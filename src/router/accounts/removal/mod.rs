@@ -56,8 +56,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// unavailable presence to the contacts, and to close the sessions itself.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which this node checks whether it has received the database rows of newly joined
-/// nodes.
+/// Interval at which this node checks whether it has received the database rows of newly joined nodes.
 const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Assumed maximum difference between the clocks of two nodes, in milliseconds.
@@ -65,11 +64,11 @@ const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
-/// The pause in which removals accumulate before [`AccountRemoval::complete_removals`] handles them together.
-/// It grows with each failure. These are unmeasured defaults.
+/// How long [`AccountRemoval::complete_removals`] waits before it starts work, so that it can handle several
+/// removals together. The pause grows with each failure. These are unmeasured defaults.
 const BATCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// How often the names of removed accounts are checked for expiry.
+/// How often this node looks for records of removed accounts' names that have expired, to delete them.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Decides when the listeners are told of the end of accounts.
@@ -79,9 +78,9 @@ struct RemovalSchedule {
     has_work: Notify,
     /// Whether nodes have joined that may have missed the end of accounts.
     may_have_missed: AtomicBool,
-    /// Remembers up to when all removals have been announced to all nodes, so that later checks skip them.
+    /// The time up to which all removals were announced to all nodes. Later checks skip these removals.
     announced: RecentDeletions,
-    /// Remembers up to when all removals are known to have left no data, so that later checks skip them.
+    /// The time up to which all removed accounts are known to have left no data. Later checks skip them.
     emptied: RecentDeletions,
 }
 
@@ -140,7 +139,7 @@ impl AccountRemoval {
     ) -> Result<ChangeConfirmation, AccountCommandError> {
         let accounts = &self.modules.accounts;
         let marked = match accounts.begin_removal(account).await {
-            // other data can refer to an account of an external service before its first login creates a row
+            // an external account has no row before its first login, but other data can already refer to it
             Err(ChangeError::Missing) if accounts.auth_service(account).is_some() => {
                 self.announce_end(self.ending_now([account])?).await?;
                 return Err(ChangeError::Missing.into());
@@ -156,7 +155,7 @@ impl AccountRemoval {
         Ok(marked)
     }
 
-    /// Tells the listeners that these guests have left, as if their accounts were removed.
+    /// Tells the listeners to clean up after these guests, as if they were removed accounts.
     ///
     /// # Errors
     /// If a listener fails. The call can be repeated.
@@ -203,34 +202,34 @@ impl AccountRemoval {
         Ok(ended)
     }
 
-    /// Informs the contacts of a marked account, closes its sessions, and deletes its own data.
+    /// Ends the subscriptions of an account that is being removed, closes its sessions, and deletes its data.
     async fn empty_account(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         let effects = subscriptions::end_all_subscriptions(&self.modules, account)
             .map_err(|_| ChangeError::Store("the roster cannot be read".into()))?;
         self.router.apply_effects(effects);
         self.router.apply_effects(vec![Effect::CloseSessions(account.clone())]);
-        // archived messages are deleted too: they are hidden from clients, but a database's views show them
+        // also delete the archive: clients cannot see it any more, but the database's views still show it
         let now =
             RecordId::first_at(self.modules.durable.cluster_time_millis().saturating_mul(1_000));
         self.delete_account_data(account).await?;
         Ok(self.modules.durable.delete_records_before(account.as_str(), now).await?)
     }
 
-    /// Frees the name of a marked account, after the listeners have been told of its end. `is_complete` says
-    /// whether the listeners of all nodes were reached.
+    /// Deletes the mark of a removed account, which frees its name. To be called after the listeners were
+    /// told of the removal. `is_complete` says whether the listeners of all nodes were reached.
     async fn delete_mark(
         &self,
         account: &BareJid,
         is_complete: bool,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
-        // the event is reported before the mark is deleted: if this node dies, another node reports it
+        // report the removal before deleting the mark: if this node dies between, another node reports it
         let created = self.modules.accounts.incarnation(account)?;
         let created = created.map_or(0, AccountIncarnation::created_millis);
         let event = ServerEvent::AccountRemoved(account, created);
         self.modules.sessions.events.report_and_wait(event).await?;
         let confirmation = self.modules.accounts.finish_removal(account).await?;
         info!(%account, "account removed");
-        // the tombstone's time is needed, and this node's disk may get the tombstone later than other disks
+        // the tombstone is read next, but the change may have been confirmed before it reached this disk
         self.modules.durable.flush().await;
         let tombstone = self.modules.accounts.removed_name(account)?;
         let now = self.modules.durable.cluster_time_millis();
@@ -284,8 +283,9 @@ impl AccountRemoval {
     async fn complete_marked(self: &Arc<Self>) -> Result<(), ChangeError> {
         for accounts in self.marked_accounts().await?.chunks(ADDRESSES_MAX) {
             let mut ended = self.ending_now(accounts)?;
-            // The mark is read again, because a new account might have taken the name since the search. An
-            // account that is created after this check is younger than the recorded end, so it is spared.
+            // Read the marks again, because a new account might have taken a name since the search. An
+            // account that is created after this check is safe: listeners skip accounts younger than the time
+            // in `ended`.
             ended.0.retain(|account, _| {
                 self.modules.accounts.is_being_removed(account).is_ok_and(|is_marked| is_marked)
             });
@@ -346,8 +346,8 @@ impl AccountRemoval {
     }
 
     /// The accounts of this home node that `pass` must check for a removal. Usually these are the accounts
-    /// whose rows were written since the last pass. If the pass is a full review, they are all accounts whose
-    /// rows have one of the `labels` in the index.
+    /// whose rows were written since the last pass. A full review instead takes all accounts whose row in
+    /// `ACCOUNTS` has one of the `labels`.
     async fn ended_accounts(
         &self,
         pass: &DeletionPass,
@@ -390,8 +390,7 @@ impl AccountRemoval {
         accounts
     }
 
-    /// Deletes all data of an account that is removed, or marked as being removed. The mark itself
-    /// stays.
+    /// Deletes all data of an account that is removed, or marked as being removed. The mark itself stays.
     async fn delete_account_data(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         if self.modules.accounts.exists(account)? {
             return Err(ChangeError::Exists.into());
@@ -458,8 +457,7 @@ impl AccountRemoval {
         let this = Arc::clone(&self.router.removal);
         let name = account.clone();
         let queued = self.router.account_queues.push(name.as_str(), async move {
-            // if a node has joined in the meantime, `finish_removals` repeats the check when its
-            // rows are here
+            // if a node has just joined, `finish_removals` checks again once that node's rows are here
             if !this.is_synced_with_all() || this.modules.accounts.exists(&account).unwrap_or(true) {
                 return;
             }
@@ -498,7 +496,8 @@ impl AccountRemoval {
                 while !this.is_synced_with_all() {
                     tokio::time::sleep(SYNC_CHECK_INTERVAL).await;
                     if this.modules.cluster.members() != members {
-                        // `finish_removals` was called again for that change
+                        // a node has joined or left, so `finish_removals` has started a new task that
+                        // replaces this one
                         return;
                     }
                 }
@@ -518,7 +517,7 @@ impl AccountRemoval {
                 let accounts: BTreeSet<BareJid> =
                     sessions.iter().map(|session| session.jid.bare()).collect_set();
                 for_each_caught(&sessions, |session| {
-                    // the next round checks a session whose account cannot be read
+                    // if the account cannot be read, the session is checked again after `CHECK_INTERVAL`
                     let _ = this.close_if_of_former_account(session);
                 });
                 let mut unusable = Vec::new();
@@ -606,7 +605,7 @@ impl AccountRemoval {
         search(move || this.queue_deletions(ended, pass)).await
     }
 
-    /// Queues the deletion of what these accounts have left behind. Reads the store.
+    /// Queues the deletion of any data that removed or former accounts with the names in `ended` have left.
     fn queue_deletions(&self, ended: Vec<BareJid>, pass: DeletionPass) -> Result<(), StoreError> {
         let mut is_clean = true;
         for account in ended {
