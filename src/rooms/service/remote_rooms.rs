@@ -85,8 +85,8 @@ impl MucService {
         }
         if is_text(message)
             && self.router.hooks.wants_archived_messages(&account)
-            // retractions and reactions cause no notification: their text is only a fallback for old clients
-&& !Description::of(message).is_amendment()
+            // the text of a retraction or a reaction is only a fallback for old clients
+            && !Description::of(message).is_amendment()
         {
             // only the remote room knows its occupants, so all connected devices count as present
             let sessions = self.modules.sessions.of(account.as_str());
