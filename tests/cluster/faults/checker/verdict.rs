@@ -62,7 +62,8 @@ pub enum Invariant {
     /// A session gets the messages from one session to one address in their order, unless the earlier
     /// one is out of reach.
     Arrival,
-    /// A session gets no message twice, unless its node was lost just as it had written it.
+    /// A session gets no message twice, unless its node was lost just as it had written it, or a
+    /// replaced node brings one that the session has forgotten.
     Once,
     /// Every node knows exactly one session of each device.
     Sessions,
