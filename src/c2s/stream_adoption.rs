@@ -265,6 +265,14 @@ impl C2sListener {
         let mut suspended =
             self.revive(&description, copy, bound.max(description.bound).saturating_add(1));
         suspended.silence = silence;
+        // a copy lacks the count at its fork, which matters while the other side of the fork might be running
+        let members = self.cluster.members();
+        let absent = self.router.adoption.absences.nodes();
+        if absent.into_iter().any(|node| node != lost && members.is_silent(node))
+            && let Some(mirror) = suspended.session.mirror()
+        {
+            mirror.client_tokens.forget_count_at_fork();
+        }
         let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
         suspended.window.items_mut().for_each(|item| session.note_from_copy(&item.bytes));
         resumption.wait_for_adoption(&session);

@@ -270,6 +270,13 @@ impl ClientTokens {
         count.at_fork = Some(count.acknowledgeable());
     }
 
+    /// Notes that the count at the fork, if there is a fork, is unknown. The silent node might have any
+    /// lower count than this node.
+    pub fn forget_count_at_fork(&self) {
+        let mut count = self.lock();
+        count.at_fork = count.at_fork.map(|_| 0);
+    }
+
     /// Whether the client has sent stanzas beyond the count at the fork. If so, the counts of this node and
     /// of the silent node can differ.
     pub fn has_passed_fork(&self) -> bool {

@@ -18,8 +18,9 @@
 //!   after its client has not acknowledged it for three seconds; until then it is only in the archive
 //!   (`router/offline/copies`).
 //! - The copy does not record the server's count at the start of a fork. If this node is lost too before its
-//!   client has the marker, the adopted session might tell the client a higher count than the first silent
-//!   node would tell it afterwards.
+//!   client has the marker, the adopted session refuses the client. That requires the adopting node to have
+//!   lost the first silent node too, at most 15 minutes earlier. Otherwise the adopted session might tell the
+//!   client a higher count than the first silent node would tell it afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -101,6 +101,19 @@ fn client_is_refused_with_its_count_if_the_silent_backup_node_may_have_a_lower_o
     assert_eq!(ask_briefly(&mut phone, &nodes, third), "failed 5");
 }
 
+/// The copy on the third node counts five stanzas, and the copy on the silent backup node counts four.
+#[test]
+fn client_is_refused_with_its_count_if_its_node_is_lost_during_a_fork() {
+    simulated!();
+    let (hosts, mut nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    cut_off(&hosts, backup, &[own, third]);
+    phone.raw.send(FILLER);
+    sleep(10 * GAP);
+    nodes.list[own].lose_power();
+    sleep(10 * GAP);
+    assert_eq!(ask_briefly(&mut phone, &nodes, third), "failed 5");
+}
+
 /// The phone's connection brings the server a stanza, and the phone none. Odd seeds cut off the phone's
 /// first node, so the successor continues an adoption.
 #[test]
