@@ -38,8 +38,7 @@ pub enum ClientAuthoritiesError {
 }
 
 impl ClientAuthorities {
-    /// Reads the certificate authorities from the file at `path`. Returns `None` if the path is
-    /// empty.
+    /// Reads the certificate authorities from the file at `path`. Returns `None` if the path is empty.
     ///
     /// # Errors
     /// [`ClientAuthoritiesError`]: the file cannot be read, or contains no valid certificates.
@@ -62,10 +61,9 @@ impl ClientAuthorities {
     /// Returns the accounts that a client may log in to with its certificate. `chain` holds the
     /// certificates that the client presented, beginning with its own.
     ///
-    /// The client's certificate names the accounts. An account is left out if X.509 name
-    /// constraints in the certificate's chain of trust do not permit the account's domain. The
-    /// result is empty if the certificate has expired, or if `chain` leads to none of the
-    /// configured authorities.
+    /// The client's certificate names the accounts. An account is left out if X.509 name constraints in the
+    /// certificate's chain of trust do not permit the account's domain. The result is empty if the
+    /// certificate has expired, or if `chain` leads to none of the configured authorities.
     pub fn accounts(&self, chain: &[CertificateDer<'_>]) -> Vec<BareJid> {
         let Some((own, others)) = chain.split_first() else { return Vec::new() };
         let addresses = xmpp_addresses(own);

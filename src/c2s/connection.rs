@@ -42,8 +42,7 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
                         .await;
                 }
             };
-            // boxed: the memory for the negotiation is released afterwards, so an idle session is
-            // small
+            // boxed: the memory for the negotiation is released afterwards, so an idle session is small
             let client = PendingClient::new(&self, address, transport);
             let negotiation = Box::pin(client.run(Socket::Plain(tcp), &mut permit, drain.clone()));
             match negotiation.await {

@@ -41,8 +41,9 @@ use crate::logins::Logins;
 use crate::negotiation::ClientStreamSettings;
 use crate::suspended_stream::SuspendedC2sStream;
 
-/// Maximum number of resumable streams on a node, as a multiple of `connections_max`. Most phones sleep most
-/// of the time, and a node also takes over the streams of other nodes. This is an unmeasured default.
+/// Maximum number of resumable streams on a node, as a multiple of `connections_max`. Most phones are
+/// disconnected most of the time, and a node also takes over the streams of other nodes. This is an
+/// unmeasured default.
 const STREAMS_PER_CONNECTION_MAX: usize = 10;
 
 /// The ALPN protocol id of client streams (XEP-0368 §3).
@@ -69,8 +70,7 @@ pub struct C2sListener {
     sha1_accounts: Arc<Sha1Accounts>,
     cluster_secret: Arc<ClusterSecret>,
     pub(super) certificates: Arc<Certificates>,
-    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with
-    /// certificates.
+    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with certificates.
     pub(super) client_authorities: Option<ClientAuthorities>,
     pub(super) accounts: Arc<AccountStore>,
     pub(super) sessions: Arc<SessionRegistry>,
@@ -93,8 +93,7 @@ pub struct C2sListener {
     pub(super) websocket_tls: Arc<ServerConfig>,
     /// Sessions of clients that connect by BOSH.
     pub(super) bosh: BoshSessions,
-    /// Traffic meters for rate limiting. Each rate-limited account has one, which all its clients
-    /// share.
+    /// Traffic meters for rate limiting. Each rate-limited account has one, which all its clients share.
     pub(super) rates: TrafficMeters,
     pub(super) cluster_lag: Arc<ClusterLag>,
     pub(super) refused_connections: RefusedConnections,
@@ -110,9 +109,8 @@ pub struct C2sListener {
 pub struct C2sModules {
     /// Accounts that can log in.
     pub accounts: Arc<AccountStore>,
-    /// Secret that helps to hide which accounts exist. If an account does not exist, the server
-    /// derives fake credentials for it from this secret. A login attempt then gets the same answers
-    /// as for a real account.
+    /// Secret that helps to hide which accounts exist. If an account does not exist, the server derives fake
+    /// credentials for it from this secret. A login attempt then gets the same answers as for a real account.
     pub cluster_secret: Arc<ClusterSecret>,
     /// Knows the domains in which some accounts have keys for SCRAM-SHA-1 only.
     pub sha1_accounts: Arc<Sha1Accounts>,
@@ -128,8 +126,7 @@ pub struct C2sModules {
     pub addresses: AddressLimiter,
     /// The TLS certificates of this node.
     pub certificates: Arc<Certificates>,
-    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with
-    /// certificates.
+    /// Authorities that sign client certificates. If it is `None`, clients cannot log in with certificates.
     pub client_authorities: Option<ClientAuthorities>,
     /// Receives files from clients, stores them and serves them.
     pub uploads: Arc<Uploads>,
@@ -230,8 +227,8 @@ impl C2sListener {
         });
     }
 
-    /// Carries out the contests, handovers and adoptions that lower modules order. Each order gets its own
-    /// task, because it must not be cancelled halfway.
+    /// Carries out the contests, handovers and adoptions that lower modules request. Each request gets its
+    /// own task, because it must not be cancelled halfway.
     async fn carry_out_orders(self: Arc<Self>) {
         loop {
             let order = self.sessions.orders.next().await;

@@ -28,9 +28,8 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 /// Counts and logs the failed logins of all clients of this node.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Limiter for log lines about password guesses: wrong passwords and unknown accounts. Other
-    /// failures are cheap to cause. They use `others`, so that an attacker cannot hide guesses
-    /// behind a flood of them.
+    /// Limiter for log lines about password guesses: wrong passwords and unknown accounts. Other failures are
+    /// cheap to cause. They use `others`, so that an attacker cannot hide guesses behind a flood of them.
     guesses: Mutex<LoginLogLimiter>,
     others: Mutex<LoginLogLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not

@@ -32,14 +32,15 @@ impl PendingClient<'_> {
         let had_silent_nodes = self.listener.router.adoption.absences.has_silent_nodes();
         let before = self.listener.cluster.members();
         let loaded = self.listener.accounts.load_credentials(account).await;
-        // check the member list for a newly silent node, because `absences` records one only after a delay
+        // Find out whether a node fell silent while the account was loaded. The member list is used for this,
+        // because `absences` records a silent node only after a delay.
         let after = self.listener.cluster.members();
         self.has_waited_through_silence =
             !had_silent_nodes && before.others().any(|member| after.is_silent(member.node.id));
         loaded.map_err(unreadable_account)
     }
 
-    /// Counts a successful login, and records a use of the account even if no session follows.
+    /// Counts a successful login, and records that the account is in use, even if no session is bound.
     pub(super) fn count_login(&self) {
         metrics::add(metrics::LOGINS, 1);
         if let Some(state) = &self.login_state {
@@ -109,7 +110,8 @@ impl PendingClient<'_> {
             return Ok(());
         }
         self.listener.accounts.log_in(account, password).await?;
-        // the first login of an external account has just created its row, so read the state again
+        // at the first login of an externally managed account, `log_in` has just stored the account, so read
+        // its state again
         if self.login_state.is_none() {
             self.note_login_state(account)?;
         }
@@ -177,8 +179,8 @@ impl PendingClient<'_> {
         device: &str,
         mechanism: TokenMechanism,
     ) -> Bytes {
-        // Issue no token if the client has used a temporary password, or if the account has changed since.
-        // The token would be bound to the current password, which the client might not know.
+        // Issue no token if the client has used a temporary password, or if the account has changed during
+        // the login. The token would be bound to the current password, which the client might not know.
         if self.has_temporary_password || self.check_login_state(account).is_err() {
             return Bytes::new();
         }
@@ -189,10 +191,9 @@ impl PendingClient<'_> {
 
     /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
     ///
-    /// Fails if the account was removed or disabled during the login, or got another password. The
-    /// account is checked before the session can replace another one, and again after it is in the
-    /// session table. If the account is disabled later, the code that disables it finds and closes
-    /// the session.
+    /// Fails if the account was removed or disabled during the login, or got another password. The account is
+    /// checked before the session can replace another one, and again after it is in the session table. If the
+    /// account is disabled later, the code that disables it finds and closes the session.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,
@@ -214,17 +215,16 @@ impl PendingClient<'_> {
             session.note_failed_resumption();
         }
         let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
-        // An error is ignored. Webhooks later compare the sessions that they have reported with the live
-        // ones, and then report the missing start.
+        // A failure to report the session's start is ignored. The webhooks feature later compares the
+        // sessions that it has reported with the live ones, and then reports the missing start.
         let _ = listener.sessions.events.report(started, Transit::default);
         let jid = session.jid.clone();
         self.session = Some(session);
         Ok(jid)
     }
 
-    /// Enables the features that the client has requested together with its new session (XEP-0386).
-    /// Returns the `<enabled/>` element, or empty bytes if the client has not requested stream
-    /// management.
+    /// Enables the features that the client has requested together with its new session (XEP-0386). Returns
+    /// the `<enabled/>` element, or empty bytes if the client has not requested stream management.
     pub(super) fn enable_features(&mut self, features: &InlineFeatures) -> Bytes {
         let Some(session) = &self.session else { return Bytes::new() };
         if features.has_carbons {

@@ -93,15 +93,15 @@ pub struct PendingClient<'a> {
     pub(super) has_temporary_password: bool,
     /// Whether the client has asked to resume a stream.
     pub(super) has_tried_to_resume: bool,
-    /// Whether a node fell silent while this client's login waited for its account, and no node was silent
-    /// before. The client then cannot have resumed its stream at a silent node.
+    /// Whether a node fell silent while this client's account was being loaded for the login, and no node was
+    /// silent before. The client then cannot have resumed its stream at a silent node.
     pub(super) has_waited_through_silence: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
     /// Whether this node drains, and serves the client only if it resumes a stream.
     must_resume: bool,
-    /// Locked while this node takes a stream for the client. A timeout or a shutdown waits for the lock,
-    /// because taking a stream must not be interrupted.
+    /// Locked while this node takes over the stream that the client resumes. A timeout or a shutdown waits
+    /// for the lock, because a handover must not be interrupted.
     pub(super) taking: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -117,9 +117,8 @@ pub(super) enum ClientNegotiationFailure {
     Refused,
 }
 
-/// Waits until the time for a negotiation, `deadline`, is over. If the client has received a
-/// registration form (`has_form`), the limit is extended by [`FORM_TIME_MAX`] so that the user can
-/// fill it in.
+/// Waits until the time for a negotiation, `deadline`, is over. If the client has received a registration
+/// form (`has_form`), the limit is extended by [`FORM_TIME_MAX`] so that the user can fill it in.
 async fn wait_for_time_limit(deadline: Duration, has_form: &AtomicBool) {
     sleep(deadline).await;
     if has_form.load(Ordering::Relaxed) {
@@ -157,8 +156,7 @@ impl<'a> PendingClient<'a> {
         }
     }
 
-    /// Negotiates a session within the configured time limit. Returns `None` if the negotiation
-    /// fails.
+    /// Negotiates a session within the configured time limit. Returns `None` if the negotiation fails.
     ///
     /// `permit` counts this connection against the connection limit of its remote IP address. If
     /// that address is a proxy, the permit is replaced by one for the client's own address.
@@ -207,7 +205,7 @@ impl<'a> PendingClient<'a> {
             Err(error) => {
                 // When this node stops, a client that has tried to resume gets no stream error: some clients
                 // would then forget their session, which another node could resume. A BOSH client always gets
-                // the error, because it would take an end without an error for a logout.
+                // the error, because it would treat a session that ends without an error as a logout.
                 let may_resume =
                     self.has_tried_to_resume && error.condition == StreamCondition::Reset;
                 if !may_resume || self.transport == C2sTransport::Bosh {

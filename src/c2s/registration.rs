@@ -52,7 +52,7 @@ impl C2sListener {
         Invites::of(self.router.modules())
     }
 
-    /// What features get to know of a client that has not logged in.
+    /// Returns the context that features need to serve a client at `address` that has not logged in.
     pub(super) fn client_context(&self, address: IpAddr) -> ClientContext<'_> {
         ClientContext { address, limiter: &self.addresses, router: &self.router }
     }

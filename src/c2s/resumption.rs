@@ -1,10 +1,9 @@
 //! Resumption of a client's session on a new connection, at the same node or another (XEP-0198 §5).
 //!
-//! Resumption takes two steps, so that the state of the stream is not lost if one of the two nodes
-//! fails. First, the old node sends only a description of the session, from which the new node
-//! creates a new session. Then the old node hands over the state itself, with the undelivered
-//! stanzas. `stream_search` has the side of the old node, and `stream_reattachment` the case that
-//! needs no new session.
+//! Resumption takes two steps, so that the state of the stream is not lost if one of the two nodes fails.
+//! First, the old node sends only a description of the session, from which the new node creates a new
+//! session. Then the old node hands over the state itself, with the undelivered stanzas. `stream_search` has
+//! the side of the old node, and `stream_reattachment` the case that needs no new session.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,8 +35,8 @@ use crate::stream::stream_management::StreamManagementState;
 use crate::stream_search::{FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking};
 use crate::suspended_stream::SuspendedC2sStream;
 
-/// Maximum number of attempts at a resumption. An attempt fails if the stream moves between the two steps.
-/// This is an unmeasured default.
+/// Maximum number of attempts at a resumption. An attempt fails if the stream moves after this node has found
+/// it and before this node has taken it over. This is an unmeasured default.
 const TRIES_MAX: usize = 3;
 
 /// The session that continues a stream on a new connection, and the state of its stream management.
@@ -64,8 +63,9 @@ impl C2sStream<'_> {
         let window = connection.take_window().unwrap_or_default();
         session.put_back(connection.take_unwritten());
         session.stream.apply(StreamEvent::Suspend { sent: window.sent_count(), now: Since::now() });
-        // A delivery of offline messages waits until its earlier messages are written. Mark the queued
-        // stanzas as written, so that it queues the remaining messages while the client is away.
+        // Offline messages are queued in portions, and the next portion waits until the previous one is
+        // written. Mark the queued stanzas as written, so that the remaining offline messages are queued
+        // while the client is away.
         session
             .outbox()
             .change_tokens(|items| items.iter().for_each(|item| item.token.note_written()));
@@ -102,7 +102,8 @@ impl PendingClient<'_> {
     ) -> Result<Option<ResumedClientStream>, Bytes> {
         let is_first_try = !std::mem::replace(&mut self.has_tried_to_resume, true);
         let account = if is_guest(account.as_str()) {
-            // a guest gets only one try: any client can log in as a guest, and each try queries other nodes
+            // a guest may try to resume only once: any client can log in as a guest, and each try queries
+            // other nodes
             guest_of_stream(&request.id, account.domain()).filter(|_| is_first_try)
         } else {
             self.check_login_state(&account).ok().map(|()| account)
@@ -119,8 +120,8 @@ impl PendingClient<'_> {
             let modules = &self.listener.router.modules;
             Guests::of(modules).note_resumed(modules, &session);
         }
-        // use the session's outbox: a session that was not replaced by a successor still has its old one, and
-        // this connection's outbox is empty
+        // switch to the session's outbox: a stream that is resumed in its existing session keeps that
+        // session's outbox, and this connection's own outbox is empty
         self.outbox = Arc::clone(session.outbox());
         let jid = session.jid.clone();
         self.session = Some(session);
@@ -166,7 +167,7 @@ impl PendingClient<'_> {
                 | StreamAnswer::Taken
                 | StreamAnswer::Pending => break,
             };
-            // remember the epoch, so that a retry gives up if another connection has resumed the stream
+            // note the number of resumptions, so that a retry gives up if another connection resumes first
             search.epoch = Some(found.description.facts.epoch);
             let guard = self.taking.lock().await;
             let connection = (self.address, &self.outbox);
@@ -247,9 +248,9 @@ impl C2sListener {
         if request.is_inline {
             client_tokens.defer_question();
         } else if let Some(id) = question {
-            // Queue the ping that marks the end of the client's repeated stanzas. It must follow the
-            // predecessor's stanzas: a silent node might have these too, and count them at the same
-            // positions.
+            // Queue a ping: the client answers it after the stanzas that it sends again, so the answer marks
+            // their end. The ping must follow the predecessor's stanzas, because a silent node might have
+            // these too, and both nodes must count them at the same positions.
             session.hold_again(ping(&session, &id), None);
         }
         self.router.hooks.report_connected_client(&session);
@@ -261,7 +262,7 @@ impl C2sListener {
         Some((session, StreamManagementState::new(client_tokens, entry)))
     }
 
-    /// Ends a successor that could not take the stream over. It has not been published yet.
+    /// Ends a successor that could not take the stream over. It has no row in the session table yet.
     pub(super) fn discard_successor(&self, session: &BoundSession) {
         self.sessions.release(session);
         self.router.reroute_unwritten(session.take_waiting());

@@ -49,8 +49,9 @@ use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_a
 use crate::stream::thaw::next_event;
 use crate::stream::undecided_input::UndecidedInput;
 
-/// When a client closes its stream, the last acknowledgement waits at most this long for the client's
-/// messages to be safe. This is an unmeasured default, longer than a write waits for a second disk.
+/// When a client closes its stream, the server waits at most this long for the client's messages to be safe,
+/// and then sends its last `<a/>`. This is an unmeasured default, longer than the store waits for a write to
+/// reach a second disk.
 const LAST_ACK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// An established session of a client, with the state of its stream.
@@ -177,8 +178,7 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Tells the client on the old connection that its stream was resumed on another one (XEP-0198
-    /// §5).
+    /// Tells the client on the old connection that its stream was resumed on another one (XEP-0198 §5).
     async fn send_farewell(mut connection: StreamConnection<DeliveryToken>) {
         let outbox = Outbox::new(0);
         let error = StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere");
@@ -276,7 +276,7 @@ impl C2sStream<'_> {
             return end;
         }
         let mut shutdown = pin!(drain.started());
-        // waits for ever at first; the loop sets the real signal once the stream can be resumed
+        // the signal to give up this connection; it cannot fire until the stream has become resumable
         let mut takeover = pin!(wait_for_takeover(None));
         let mut is_resumable = false;
         loop {
@@ -290,7 +290,7 @@ impl C2sStream<'_> {
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
                     // if the marker of a fork is not queued yet, also wait for the predecessor's stanzas: the
-                    // marker is among them, and they can arrive after the handover was granted
+                    // marker is among them, and they can arrive after the old node has agreed to the handover
                     if self.session.stream.lacks_marker() {
                         let resumption = &self.listener.router.resumption;
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
@@ -322,8 +322,8 @@ impl C2sStream<'_> {
                 event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
             };
             if standstill.is_unsettled() {
-                // give up this loop's wait for the takeover signal: the signal wakes only one waiter, which
-                // must be `confirm_ownership`
+                // stop waiting for `takeover` here: that signal wakes only one waiter, and
+                // `confirm_ownership` waits for it too
                 takeover.set(wait_for_takeover(None));
                 is_resumable = false;
                 if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
@@ -371,8 +371,7 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Processes all complete stanzas that were read from `connection`. Fails if the stream has to
-    /// end.
+    /// Processes all complete stanzas that were read from `connection`. Fails if the stream has to end.
     fn process_stanzas(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -385,8 +384,9 @@ impl C2sStream<'_> {
             }
         }
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
-        // After a resumption with SASL2, the ping that marks the end of repeated stanzas is deferred until
-        // the client has processed `<resumed/>`. Any element from the client except `<a/>` shows that it has.
+        // After a resumption, the server may send a ping whose answer marks the end of the stanzas that the
+        // client sends again. With SASL2, that ping waits until the client has processed `<resumed/>`. Any
+        // element from the client except `<a/>` shows that it has.
         let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
@@ -495,7 +495,8 @@ impl C2sStream<'_> {
             && !stanza.kind.is_subscription()
             && !self.session.stream.role().has_stream()
         {
-            // drop the presence: this session was announced as unavailable, or a later one has its address
+            // drop the presence: contacts were told that this session is offline, or a later session has its
+            // address
             return;
         }
         let is_answered =
@@ -571,9 +572,8 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Queues an element that does not come from the router, such as an error or an
-    /// acknowledgement. If the outbox is full because the client is not reading, the element is
-    /// dropped.
+    /// Queues an element that does not come from the router, such as an error or an acknowledgement. If the
+    /// outbox is full because the client is not reading, the element is dropped.
     pub(super) fn send_element(&self, bytes: bytes::Bytes) {
         if self.session.outbox().push(bytes, DeliveryToken::default()).is_err()
             && !self.session.stream.is_moving()

@@ -50,8 +50,8 @@ impl C2sListener {
         });
     }
 
-    /// Creates an unpublished session without a connection. The stanzas in `copy.ready` become its window of
-    /// unacknowledged stanzas, because the client might have received them.
+    /// Creates a session that has neither a connection nor a row in the session table yet. The stanzas in
+    /// `copy.ready` count as written but unacknowledged, because the client might have received them.
     fn revive(
         &self,
         description: &SessionDescription,
@@ -85,8 +85,8 @@ impl C2sListener {
         self.router.offline.token_of_uncertain(session, stanza, id, DeliveryToken::default())
     }
 
-    /// Whether a session may go on: its account was not disabled or replaced meanwhile, and its
-    /// domain was not removed.
+    /// Whether a session may go on: its account was not disabled, or removed and created again, meanwhile,
+    /// and its domain was not removed.
     fn may_continue(&self, description: &SessionDescription) -> bool {
         let account = description.state.jid.bare();
         let incarnation =
@@ -96,8 +96,8 @@ impl C2sListener {
             && (description.incarnation.is_none() || incarnation == Ok(description.incarnation))
     }
 
-    /// Publishes a revived session, and keeps it until its client resumes. Ends the session and returns
-    /// `false` if the resumption table is full or this node stops.
+    /// Adds a session that `revive` has created to the session table, and keeps it until its client resumes.
+    /// Ends the session and returns `false` if this node has too many resumable streams, or is stopping.
     fn keep_revived(self: &Arc<Self>, suspended: SuspendedC2sStream, id: &str) -> bool {
         let session = Arc::clone(&suspended.session);
         let entry = self.resumption_table.insert(id.to_owned(), session.jid.bare());
@@ -109,14 +109,16 @@ impl C2sListener {
         self.keep_suspended(entry, suspended, drain);
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
-        // tell the domain services, unless a later login has replaced the session and would get their answers
+        // Tell rooms, components and other servers that the stream now has this session. Skip that if a later
+        // login has replaced the session, because that login would get their answers.
         if self.sessions.local(session.number).is_some() {
             self.router.resumption.report_resumed_session(&session);
         }
         true
     }
 
-    /// Marks the stream `id` as arriving at this node. First waits for any earlier arrival of that stream.
+    /// Notes that this node begins to take over the stream `id`. If another task is already doing so, first
+    /// waits for it.
     async fn begin_next_arrival(&self, id: &str) -> Arrival<'_> {
         loop {
             if let Some(arrival) = self.whereabouts.begin_arrival(id) {
@@ -153,8 +155,8 @@ impl C2sListener {
             return false;
         }
         let StreamSearch { account, id, .. } = search;
-        // if the stream is already arriving, the client might be resuming it here; wait for the outcome,
-        // because a refusal would make `owner` end the stream
+        // If another task of this node is already taking the stream over, the client might be resuming it
+        // here. Wait for the outcome, because a refusal would make `owner` end the stream.
         let _arriving = self.begin_next_arrival(&id).await;
         if self.resumption_table.contains(&id) || is_leaving() || self.shutdown_watch().is_none() {
             return false;
@@ -201,8 +203,9 @@ impl C2sListener {
         }
     }
 
-    /// Adopts `sessions` in order, and stops at the first one whose stream is already arriving at this node.
-    /// Returns the adopted sessions and, if it has stopped, that stream's id and the remaining sessions.
+    /// Adopts `sessions` in order, and stops at the first one whose stream another task of this node is
+    /// taking over. Returns the adopted sessions and, if it has stopped, that stream's id and the remaining
+    /// sessions.
     fn adopt_until_arrival(
         self: &Arc<Self>,
         lost: NodeId,
@@ -265,7 +268,8 @@ impl C2sListener {
         let mut suspended =
             self.revive(&description, copy, bound.max(description.bound).saturating_add(1));
         suspended.silence = silence;
-        // a copy lacks the count at its fork, which matters while the other side of the fork might be running
+        // A copy does not record the server's count at the start of a fork. That count matters while another
+        // silent node might have a session of the stream, so mark it as unknown.
         let members = self.cluster.members();
         let absent = self.router.adoption.absences.nodes();
         if absent.into_iter().any(|node| node != lost && members.is_silent(node))
@@ -291,8 +295,8 @@ impl C2sListener {
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }
 
-    /// Gives the stanzas of a copy to `session`, which continues the same stream on this node. `bound` is
-    /// the bind stamp of the copy's row.
+    /// Gives the stanzas of a copy to `session`, which continues the same stream on this node. `bound` is the
+    /// bind stamp of the lost session from which the copy was made.
     fn merge_copy(
         &self,
         session: &Arc<BoundSession>,
@@ -309,8 +313,9 @@ impl C2sListener {
         let queued = BTreeSet::from_iter(copy.stanzas().filter_map(|(_, dedup_id)| *dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
         gone.for_each(|dedup_id| session.note_seen(*dedup_id));
-        // IQs and subscription stanzas have no deduplication id, so they are taken from the copy only during
-        // a handover. Later, the client might have received them already.
+        // IQs and subscription stanzas have no deduplication id, so a repetition would reach the client. They
+        // are taken from the copy only while `session` still waits for earlier stanzas of its stream. Later,
+        // the client might have them already.
         let is_in_handover = if session.stream.adoption().is_some() {
             description.facts.adoption().is_none() && session.stream.is_being_adopted()
         } else {

@@ -1,7 +1,7 @@
 //! Decides between two sessions that continue the same stream. Two such sessions exist after a node that
 //! counted as lost has come back, or after a client has resumed on both sides of a network split. The session
-//! that the client has used last stays, and gets the queue of the other. The earlier session is the
-//! "challenger", and the later one its "rival".
+//! that the client has used last stays, and gets the queue of the other. The code calls the earlier session
+//! `challenger`, and the later one `rival`.
 //!
 //! Until the merge, the later session gets the stanzas for both: routing gives it the higher of the two
 //! priorities, and sends it carbons if either session has enabled them (`SessionRegistry::candidates`). If
@@ -24,8 +24,8 @@ use tokio::time::sleep;
 use crate::listener::C2sListener;
 use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 
-/// Starts a contest. The challenger's node sends it to the rival's node. The request is repeated if its link
-/// closes, because two nodes that meet again often open two links and then close one.
+/// Starts a contest. The node of the earlier session sends this to the node of the later one. The request is
+/// repeated if the connection closes, because two nodes that meet again often open two, and then close one.
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
@@ -40,7 +40,7 @@ struct Challenge {
     challenger: SessionRef,
     rank: StreamRank,
     rival: SessionNumber,
-    /// The number of stanzas that the client has acknowledged to the challenger.
+    /// The number of stanzas that the client has acknowledged to the earlier session, `challenger`.
     acknowledged: Option<u32>,
 }
 
@@ -48,10 +48,11 @@ fn acknowledged_count(session: &BoundSession) -> Option<u32> {
     session.mirror().map(|mirror| mirror.copy(|copy| copy.acknowledged))
 }
 
-/// Whether the session with `acknowledged` and `rank` wins against `session`, as the one that was used last.
+/// Whether the other session of a contest, which has `acknowledged` and `rank`, wins against `session`. The
+/// winner is the session that the client has used last.
 fn outranks(acknowledged: Option<u32>, rank: StreamRank, session: &BoundSession) -> bool {
-    // compare the acknowledged counts first: they only grow, whereas the epochs in the ranks are counted
-    // separately on each side of a split
+    // compare the acknowledged counts first: they only grow, whereas `rank` begins with the number of
+    // resumptions, which each side of a split counts separately
     let counts = acknowledged.zip(acknowledged_count(session));
     let lead = counts.map_or(0, |(theirs, ours)| theirs.wrapping_sub(ours) as i32);
     (lead, Some(rank)) > (0, session.stream.facts(StreamFacts::rank))
@@ -98,8 +99,8 @@ impl C2sListener {
     }
 
     /// Waits until `session` has a copy, because the winner of a contest needs a copy before the loser ends.
-    /// The former copy is gone if the backup node has adopted it as the session `other`. After the barrier,
-    /// this node has received the report of that adoption, and so begins a new copy.
+    /// The former copy is gone if the backup node has adopted it as the session `other`. The barrier makes
+    /// sure that this node has learnt of such an adoption, and so begins a new copy.
     async fn wait_for_own_copy(&self, session: &BoundSession, other: SessionRef) {
         if session.stream.adoption().is_none() {
             self.cluster.barrier_with(other.owner).await;
@@ -154,15 +155,16 @@ impl C2sListener {
         match verdict {
             Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(session),
             Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
-                // an adoption raises the bind stamp by one, and a resumption by at least `STAMP_STEP`
+                // the bind stamp shows whether the client has resumed in the later session: an adoption
+                // raises the stamp by one, and a resumption by at least `STAMP_STEP`
                 let was_used = stamp >= session.row().bound.saturating_add(STAMP_STEP);
                 self.take_queue(session, challenge.id, (rival, stamp), was_used).await;
             }
             _ => {}
         }
         sleep(RETRY_PAUSE).await;
-        // close an adopted session whose rival is gone: the client has used the rival, and has ended the
-        // stream there before the merge
+        // If `session` was adopted and the later session, `rival`, is gone, close `session`: the client has
+        // used `rival`, and has ended the stream there before the merge.
         if session.stream.adoption().is_some()
             && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
             && is_current()
@@ -170,8 +172,9 @@ impl C2sListener {
         {
             self.sessions.close_replaced(session);
         }
-        // If the rival has ended without a merge, end this session too, because it lacks the rival's stanzas.
-        // That is not needed if the rival's node is lost: catching up then brings the rival's messages.
+        // If `rival` has ended without a merge, end `session` too, because it lacks the stanzas that went
+        // only to `rival`. That is not needed if the node of `rival` is lost: catching up then brings these
+        // messages.
         if verdict.is_ok()
             && self.cluster.members().contains(rival.owner)
             && self.has_outlived_rival(session)

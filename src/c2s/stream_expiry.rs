@@ -1,5 +1,5 @@
-//! What happens to a stream while it waits to be resumed: it is marked as disconnected, sleeps, and ends when
-//! its time is over. A client that can be woken by push gets much more time than other clients.
+//! What happens to a stream while it waits to be resumed: it is marked as disconnected, and ends if its
+//! client does not resume in time. A client that can be woken by push gets much more time than other clients.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use tokio::time::{sleep, timeout};
 use crate::listener::C2sListener;
 use crate::suspended_stream::SuspendedC2sStream;
 
-/// How long a session sleeps before it forgets the deduplication ids of delivered messages. This is far
-/// longer than any node takes to send a message again.
+/// How long a session stays disconnected before it forgets the deduplication ids of delivered messages. This
+/// is far longer than any node takes to send a message again.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// How often a sleeping session checks that its client can still be woken. The client may have moved
-/// its push registration to another session. This is an unmeasured default.
+/// How often a disconnected session checks that its client can still be woken by a push notification. The
+/// client may have moved its push registration to another session. This is an unmeasured default.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl C2sListener {
@@ -67,7 +67,7 @@ impl C2sListener {
     }
 
     async fn wait_for_expiry(&self, session: &BoundSession) {
-        // boxed, so that the memory of this future is freed once the session sleeps
+        // boxed, so that the memory of this future is freed once the session is marked as disconnected
         Box::pin(self.fall_asleep(session)).await;
         let mut interval = FORGET_AFTER;
         loop {
@@ -98,7 +98,8 @@ impl C2sListener {
 
     async fn fall_asleep(&self, session: &BoundSession) {
         let hooks = &self.router.hooks;
-        // count the time until sleep from the end of the handover, because the client cannot resume earlier
+        // the delay before the session is marked as disconnected starts only when any handover to this
+        // session has ended, because the client cannot resume earlier
         self.router.resumption.wait_for_handover(session.number).await;
         let was_asleep = session.is_asleep();
         if !was_asleep {
@@ -106,8 +107,9 @@ impl C2sListener {
         }
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let waking = self.resumption_table.change_state(&facts.id, |suspended| {
-            // Offline copies are stored unless another device is connected. For an adopted session, devices
-            // that have logged in after this client fell silent do not count: they can lack older messages.
+            // The queued messages are also stored in the mailbox, unless another device is connected. For an
+            // adopted session, devices that logged in after this client stopped answering do not count,
+            // because they can lack the older messages.
             let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
             self.router.offline.handle_lost_connection(
                 &suspended.session,
@@ -119,7 +121,8 @@ impl C2sListener {
         if facts.suspension().is_some_and(|suspension| suspension.pushed.is_none()) {
             // catch a panic in a hook, because this task must still expire the stream
             catch_panic(|| {
-                // cancel any pending push notification, unless the session came to this node already asleep
+                // cancel any pending push notification, unless the session came to this node already
+                // disconnected
                 if !was_asleep {
                     hooks.report_connected_client(session);
                 }
@@ -163,14 +166,14 @@ impl C2sListener {
             let exit = StreamExit::ended(&mirror.client_tokens);
             self.whereabouts.note_exit(&facts.id, session.jid.bare(), exit);
         }
-        // release first, because a client that still has a session is not woken
+        // remove the session's row first, because a client that still has a session is not woken
         self.sessions.release(session);
         let (hooks, client) = (&self.router.hooks, &session.jid);
         let is_by_server =
             (was_suspended || session.stream.is_moving()) && !session.stream.is_dismissed();
         if is_by_server && hooks.can_wake(client) {
-            // record the stream first, so that another node wakes the client if this node stops before the
-            // push service has answered
+            // first have the push extension store that this client must be woken, so that another node wakes
+            // it if this node stops before the push service has answered
             hooks.report_sleeping_stream(client);
             if self.cluster.members().iter().any(|member| member.state != NodeState::Leaving) {
                 let end = if was_suspended { StreamEnd::Expired } else { StreamEnd::Lost };
@@ -193,13 +196,14 @@ impl C2sListener {
             || facts.adoption().is_some_and(|from| from.is_silent);
         let has_shared_stream = facts.adoption().is_some()
             || matches!(session.stream.role(), Role::Offered | Role::Contested);
-        // If the stream may have a second session, `session` can be outdated only if the server has closed
-        // it, and so has removed it from the registry. If it expires or its client leaves, it is still there.
+        // If the stream might have a second session, the count of `session` can be outdated only if the
+        // server has closed `session`. `sessions.local` then no longer finds it, but still finds a session
+        // that has merely expired or whose client has left.
         has_silent_side || has_shared_stream && self.sessions.local(session.number).is_none()
     }
 }
 
-/// When the connection of a suspended session was found to be lost.
+/// Returns when the server noticed that `session` had lost its connection, or the present time if it has one.
 pub(super) fn lost_at(session: &BoundSession) -> SystemTime {
     let suspension = session.stream.suspension();
     let now = SystemTime::now();

@@ -76,7 +76,7 @@ impl C2sListener {
         Some((session, StreamManagementState::new(Arc::clone(&mirror.client_tokens), entry)))
     }
 
-    /// Whether the queue has all messages for the client, and room for more.
+    /// Whether the session still exists, and its outbox has not overflowed.
     fn has_whole_queue(&self, session: &BoundSession) -> bool {
         self.sessions.local(session.number).is_some() && !session.outbox().is_overrun()
     }

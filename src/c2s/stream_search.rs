@@ -9,10 +9,10 @@
 //! After a node was killed, a client may resume even if it has received up to 8,192 stanzas more than the
 //! copy has. If the client counts stanzas that it has not received, it does not get them.
 //!
-//! A session that was adopted from a killed node ignores its fork in one case: the client was already waiting
-//! for its login when the backup node fell silent. Otherwise all such clients would have to log in again. The
-//! price is that a client can miss stanzas if it leaves that connection unused, resumes at the silent node on
-//! a second connection, and then uses the first.
+//! A session that was adopted from a killed node gets a fork if its new backup node falls silent. That fork
+//! is ignored for a client that was already waiting for its login at that moment. Otherwise all such clients
+//! would have to log in again. The price is that a client can miss stanzas if it leaves that connection
+//! unused, resumes at the silent node on a second connection, and then uses the first.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,15 +47,15 @@ use crate::listener::C2sListener;
 use crate::stream_expiry::lost_at;
 use crate::suspended_stream::SuspendedC2sStream;
 
-/// Asks a node for the description of a stream. That closes the stream's connection.
+/// Asks a node for the description of a stream. If the node has the stream, it closes the old connection.
 const FIND: Service<StreamSearch, StreamAnswer> =
     Service::new(125, "search for a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
         .repeatable();
 
 /// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. If no answer
-/// comes, the caller discards its successor, although the successor might have got the stream. So the
-/// deadline is longer than the time for which a node without any link stays a member.
+/// comes, the caller discards its successor, although the successor might have got the stream. To make that
+/// rare, the call waits longer than the cluster takes to give up a node that has lost all its connections.
 const TAKE: Service<StreamTaking, bool> =
     Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
@@ -65,17 +65,18 @@ const TAKE: Service<StreamTaking, bool> =
 /// close the client's old connection. This is an unmeasured default.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// How long a resumption waits until the client's last messages can be acknowledged and the backup node has
-/// answered. After that, the client has to send these messages again. The value exceeds both the time until a
-/// message is stored if its recipient does not acknowledge it, and the time to notice a silent node.
+/// How long a resumption waits for the client's last messages to become safe, and for the backup node to
+/// answer. The client must send again the messages that are not safe by then. The value exceeds both the
+/// delay before a message is stored when its recipient does not acknowledge it, and the time to notice a
+/// silent node.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// The pauses between searches for a stream that cannot be handed over yet. Unmeasured defaults.
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(20);
 const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// How long a client waits while this node and the node that has the stream disagree on whether a third node
-/// is absent. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
+/// How long a resuming client waits while this node and the node that has the stream disagree on whether a
+/// third node is absent. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
 const MEETING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of times that a search follows a stream that has moved. This is an unmeasured default.
@@ -88,7 +89,8 @@ pub(super) struct StreamSearch {
     pub(super) id: Box<str>,
     /// The client's count of received stanzas. `None` if a node, not the client, wants the stream.
     pub(super) h: Option<u32>,
-    /// The stream's epoch at an earlier search. If the epoch has risen since, the answer is `Taken`.
+    /// How often the stream had been resumed when an earlier search found it. If it has been resumed again
+    /// since, the answer is `Taken`.
     pub(super) epoch: Option<Epoch>,
     /// Whether it is certain that the client has not resumed at a silent node. That is so if no node was
     /// silent when the client asked, or if the node fell silent while the client was waiting for its login.
@@ -132,12 +134,12 @@ pub(super) struct FoundStream {
     /// Whether the server might also have handled some stanzas beyond `handled`, which the client will
     /// repeat.
     pub(super) may_repeat: bool,
-    /// The client's last count, and the later stanzas that it might have received. The list is empty if the
-    /// search came with the client's count.
+    /// The last count that the client has acknowledged, and the stanzas after that count which it might have
+    /// received. The list is empty if the search came from a resuming client, which states its own count.
     pub(super) written: (u32, Vec<(Bytes, EncodedId)>),
-    /// The absent nodes. When one of them is back, it reports what the session has missed.
+    /// The nodes that the answering node has lost. When one is back, it reports what the session has missed.
     pub(super) absent: Vec<NodeId>,
-    /// The client's requests that are handled but not answered yet. This field and the next two are always
+    /// The client's IQ requests that are handled but not answered yet. This field and the next two are always
     /// `Some`, and are options only because the encoding between nodes has them so.
     pub(super) requests: Option<Vec<OpenRequest>>,
     /// How the deduplication ids of the client's further stanzas are computed.
@@ -146,7 +148,7 @@ pub(super) struct FoundStream {
     pub(super) has_merged: Option<bool>,
 }
 
-/// Why a stream is taken.
+/// Why a new session takes a stream over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
     /// The client resumes the stream with this count.
@@ -180,7 +182,8 @@ impl C2sListener {
         let absences = &self.router.adoption.absences;
         let mut pauses = Backoff::new(SEARCH_PAUSE_MIN, SEARCH_PAUSE_MAX);
         let mut disagreeing_since = None;
-        // only half of the timeout, because a refused client needs the rest to log in
+        // wait for only half of the login's time limit, because a refused client needs the rest to start a
+        // new session
         let deadline = Instant::now() + self.config.negotiation_timeout.get() / 2;
         loop {
             let answer = match self.find_stream(search).await {
@@ -250,10 +253,11 @@ impl C2sListener {
                 return answer;
             }
             match lost.pop() {
-                // the stream may appear when all sessions of that node are adopted
+                // the stream might have been on this lost node, so search again once its sessions are adopted
                 Some(node) => adoption.wait_until_known(node).await,
-                // A new session's row might have reached only its backup node. So wait once until all nodes
-                // have noticed any loss of the nodes that did not answer, and then search again.
+                // If the stream's node was lost just after it created the session, only the backup node might
+                // know of that session. So wait once until all nodes have noticed the recent losses,
+                // including those of the nodes that did not answer, and then search again.
                 None if !has_waited
                     && adoption.wait_until_losses_are_noticed(&unanswered).await =>
                 {
@@ -264,9 +268,9 @@ impl C2sListener {
         }
     }
 
-    /// Asks `nodes` for the stream. Returns the best answer, and the nodes that might be lost. The nodes are
-    /// asked one after the other, because a late search at a second node would close the connection that has
-    /// resumed the stream.
+    /// Asks `nodes` for the stream. Returns the most informative answer, and the nodes that might be lost.
+    /// The nodes are asked one after the other, because a search closes the stream's connection: a parallel
+    /// request that arrived late would close the connection on which the client has just resumed.
     async fn find_among(
         &self,
         nodes: &[NodeId],
@@ -396,7 +400,8 @@ impl C2sListener {
         }
         // check `h` before the connection is closed, so that a wrong `h` cannot disconnect the client
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
-        // the fork is ignored for a client that asked before the fork began: see the top of this file
+        // A session that was adopted from a killed node ignores its fork if the client was already logging in
+        // when the fork began. The top of this file says why.
         let is_before_fork =
             search.precedes_silence && facts.adoption().is_some_and(|from| !from.is_silent);
         let fork = facts.fork.filter(|_| !is_before_fork);
@@ -416,14 +421,16 @@ impl C2sListener {
         // if a later session has the same address, the client might have used it, so wait for the contest
         let is_undecided = search.h.is_some()
             && (self.sessions.successor_of(session).is_some() || self.has_outlived_rival(session));
-        // A drain has to wait too, not only a client. Otherwise the successor would get the messages that the
-        // session holds back before the older ones from the mailbox.
+        // A draining node must wait too, not only a client, until the session has the earlier messages that
+        // it lacks. Otherwise the successor would get the held-back new messages before the older ones from
+        // the mailbox.
         if session.stream.is_being_adopted() || !is_resumable || is_undecided {
             return Some(StreamAnswer::Pending);
         }
         let settled = async {
             tokens.wait_until_safe().await;
-            // skip this check for an adopted session: it might get its copy only after all other sessions
+            // Wait for the backup node to answer. Skip this for an adopted session, because its new copy
+            // might be made only after those of all other sessions.
             if search.h.is_some() && facts.adoption().is_none() {
                 self.router.adoption.backups.check_backup(session).await;
             }
@@ -438,10 +445,10 @@ impl C2sListener {
         let suspension = description.facts.suspension()?;
         let handled = tokens.safe_count();
         let (acknowledged, ready) = mirror.ready_stanzas();
-        // The stream has a fork, so a silent node would resume it too, and might have counted a different
-        // number of the client's stanzas. If the client resumed at both nodes, the second could report a
-        // lower count than the first, so the stream ends. `handled` is safe to report: no node has reported
-        // more.
+        // End the stream if it has a fork and the client has sent stanzas since the fork began. The silent
+        // node would resume the stream too, with another count of these stanzas. If the client resumed at
+        // both nodes, the second could report a lower count than the first. `handled` is safe to report: no
+        // node has reported more.
         let h = search.h.unwrap_or(acknowledged);
         if description.facts.open_fork(h).is_some() && tokens.has_passed_fork() {
             info!(jid = %session.jid, "a stream is not resumed: its count is in doubt, because a silent node may have another one");
@@ -451,8 +458,8 @@ impl C2sListener {
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
         else {
             return Some(match facts.adoption().is_some_and(|from| from.is_silent) {
-                // the client has gone on at the silent node, so the counts of the adopted session are
-                // outdated
+                // the client has received further stanzas from the silent node, so the counts of the adopted
+                // session are outdated
                 true => refuse_after_fork(session),
                 false => StreamAnswer::WrongCount { handled, sent: suspension.sent },
             });
@@ -465,8 +472,8 @@ impl C2sListener {
         if search.h.is_some() {
             written.clear();
         }
-        // The client may repeat handled stanzas if some are not acknowledged yet, or if it lost its previous
-        // connection before it had sent the repetitions that were due after that resumption.
+        // The client might repeat stanzas that the server has handled: if some are not acknowledged yet, or
+        // if it had resumed before and lost that connection while it still had stanzas to send again.
         let may_repeat =
             facts.may_repeat || tokens.expects_repetitions() || handled != tokens.received_count();
         let from = SessionRef { owner: self.cluster.me().id, number };
@@ -544,7 +551,8 @@ impl C2sListener {
                 let step = SessionStep::Acknowledge(acknowledged.wrapping_add(count as u32));
                 session.mirror().into_iter().for_each(|mirror| mirror.record(step, Bytes::new()));
             }
-            // the successor already has the written stanzas, because they came with the description
+            // the stanzas that were written to the client are not forwarded: the successor got them in
+            // `FoundStream::written`
             Purpose::Move => {
                 let written = suspension.map_or(0, |state| state.sent.wrapping_sub(acknowledged));
                 let count = (written as usize).min(items.len());
@@ -554,9 +562,9 @@ impl C2sListener {
                 }
             }
             Purpose::Merge => {
-                // An adopted session need not pass on the stanzas of its copy, because the original session
-                // has them too. But if the adopted session has won an earlier merge, the original may be
-                // gone.
+                // If the loser of the contest is an adopted session, it need not pass on the stanzas that
+                // came from its copy, because the original session has them too. But if it has won an earlier
+                // contest, the original might be gone.
                 let has_merged = adoption.is_some_and(|from| from.has_merged);
                 session.stream.apply(StreamEvent::Merge(Instant::now()));
                 // the stanzas of the copy are passed on anyway if the original's node is still lost, because
@@ -591,8 +599,8 @@ impl C2sListener {
                 items.extract_if(.., is_outdated).for_each(|item| item.token.delivered());
             }
             if !matches!(purpose, Purpose::Resume(_)) {
-                // leave the offline copies in the mailbox: the successor might have no client for a long
-                // time, and would keep the messages only in memory
+                // messages that are also stored in the mailbox stay there: the successor might have no client
+                // for a long time, and would keep them only in memory
                 items.iter_mut().for_each(keep_stored_copy);
             }
             let mut rest = items.split_off(fixed_count.min(items.len()));
@@ -628,7 +636,8 @@ fn refuse_after_fork(session: &BoundSession) -> StreamAnswer {
     StreamAnswer::Unknown
 }
 
-/// Detaches a message from its stored offline copy, so that the copy stays whatever becomes of the message.
+/// If the queued message `item` is also stored in the mailbox, makes it stay there even after `item` is
+/// delivered.
 fn keep_stored_copy(item: &mut OutboxItem<DeliveryToken>) {
     if matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored()) {
         let only_id = DeliveryToken::default().with_dedup_id(item.token.dedup_id());

@@ -37,7 +37,7 @@ pub struct SessionDescription {
     pub is_asleep: bool,
     /// The hash of the client's capabilities (XEP-0115), and the PEP nodes whose events the client wants.
     pub interests: (Box<str>, Vec<Box<str>>),
-    /// The rules for deduplication ids. They are encoded at the end of the message that has the description.
+    /// How the deduplication ids of the client's stanzas are computed. Encoded after the other fields.
     #[serde(skip)]
     pub numbering: StanzaNumbering,
 }
@@ -74,7 +74,8 @@ impl SessionDescription {
         (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
     }
 
-    /// Decodes the description in `copy`, and adds the deduplication ids that the copy has seen or queued.
+    /// Decodes the description in `copy`, and adds the deduplication ids of its delivered and queued
+    /// messages.
     pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
         let (mut description, rest) = postcard::take_from_bytes::<Self>(&copy.description).ok()?;
         let (numbering, rest) = postcard::take_from_bytes(rest).unwrap_or_default();

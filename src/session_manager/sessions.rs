@@ -60,8 +60,9 @@ const STAMP_COUNTER_BITS: u32 = 16;
 /// the lost session's stamp plus 1, so it cannot replace a session that was bound meanwhile.
 pub const STAMP_STEP: u64 = 16;
 
-/// Adopted sessions with equal PEP interests share one set in memory. The table of these sets is cleared when
-/// it has this many. This is an unmeasured default, far above the number of client programs in use.
+/// Adopted sessions that want the events of the same PEP nodes share one set of node names in memory. The
+/// cache of these sets is cleared when it has this many sets. This is an unmeasured default, far above the
+/// number of client programs in use.
 const SHARED_INTERESTS_MAX: usize = 256;
 
 /// Minimum time for which a node remembers that a session of another node was replaced. It is longer than a
@@ -102,7 +103,7 @@ pub const PUSH_SENT: Service<SessionNumber, ()> =
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 
 /// State that is not part of a session's copy, but must reach a backup node no later than the session's
-/// stanzas do. Push notifications use this for their counts of messages.
+/// stanzas do. The push extension uses this for the message counts in its notifications.
 pub trait AheadOfCopies: Debug + Send + Sync {
     /// Sends the pending changes of the state. Called just before each batch goes to a backup node.
     fn send_ahead(&self, cluster: &Arc<Cluster>);
@@ -117,7 +118,8 @@ pub struct SessionRegistry {
     /// Where all layers report what happens to accounts, their sessions and their messages.
     pub events: ServerEvents,
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
-    /// Sessions that were released, but still forward stanzas to another node. Their copies are kept current.
+    /// Sessions that have left `local`, but still forward stanzas to a successor on another node. Their
+    /// copies are kept current.
     handing_over: Mutex<BTreeMap<SessionNumber, Arc<BoundSession>>>,
     next: AtomicU64,
     config: Config,
@@ -125,9 +127,9 @@ pub struct SessionRegistry {
     pub orders: StreamOrders,
     /// The copies of ended sessions, which stay on the backup nodes until their messages are safe.
     pub ended_copies: Arc<EndedCopies>,
-    /// Set by the push extension, which counts the messages for sleeping sessions.
+    /// Sends the push extension's message counts to the backup nodes before each batch.
     pub ahead_of_copies: OnceLock<Arc<dyn AheadOfCopies>>,
-    /// Whether this node knows that sessions may have missed stanzas, and have not caught up yet.
+    /// Whether a round of catching up is due or running, because sessions might have missed stanzas.
     pub is_catching_up: AtomicBool,
     extra_ids: Arc<ExtraIds>,
     shared_interests: Mutex<HashSet<PepNodeNames>>,
@@ -214,7 +216,7 @@ impl SessionRegistry {
         session
     }
 
-    /// Gives a successor the PEP interests of the session in `description`.
+    /// Tells the successor `session` which PEP events its client wants, according to `description`.
     pub fn restore_interests(&self, session: &BoundSession, description: &SessionDescription) {
         let (caps_hash, nodes) = &description.interests;
         // skip an empty list: the client might not have answered the query for its capabilities yet
@@ -244,15 +246,15 @@ impl SessionRegistry {
         self.extra_ids.are_needed()
     }
 
-    /// Gives a session a new bind stamp and publishes it. The stamp makes it the latest session of its full
-    /// JID, and is greater than `after`.
+    /// Gives a session a new bind stamp, and sends its row to all nodes. The stamp makes it the latest
+    /// session of its full JID, and is greater than `after`.
     pub fn renew(&self, session: &BoundSession, after: u64) {
         let bound = self.next_bind_stamp(&session.jid.bare()).max(after.saturating_add(1));
         session.change(|row| (row.bound, row.flags) = (bound, row.flags | CONTINUED));
         self.publish(session);
     }
 
-    /// Raises the bind stamp of an unpublished session, if its `predecessor` has a later one.
+    /// Raises the bind stamp of `session` above that of `predecessor`, if needed. Call this before `publish`.
     pub fn stamp_after(&self, session: &BoundSession, predecessor: SessionRef) {
         for TableEntry { owner, number, row } in self.of(session.jid.as_jid().bare_str()) {
             if (SessionRef { owner, number }) == predecessor && row.bound >= session.row().bound {
@@ -277,8 +279,8 @@ impl SessionRegistry {
         self.close(session, &conflict::SessionCloseReason::Replaced.stream_error());
     }
 
-    /// Tells the client's sleeping session that a push notification was sent to the client. From then on, the
-    /// session waits only for the usual resumption time.
+    /// Tells the client's disconnected session that a push notification was sent to the client. From then on,
+    /// the session waits only `resume_time_max` for the client, not the longer time for clients with push.
     pub fn note_push(&self, account: &BareJid, resource: &str) {
         for entry in self.of(account.as_str()) {
             let is_client = entry.row.jid.split_once('/').is_some_and(|(_, own)| own == resource);
@@ -295,7 +297,7 @@ impl SessionRegistry {
         }
     }
 
-    /// Publishes a session to all nodes. Each node ends its older sessions with the same full JID.
+    /// Adds a session to the session table. Each node then ends its older sessions with the same full JID.
     pub fn publish(&self, session: &BoundSession) {
         if self.local.contains_key(&session.number) {
             self.cluster.put_row(session.number, EphemeralRow::Session(session.row()));
@@ -334,7 +336,8 @@ impl SessionRegistry {
             } else {
                 self.cluster.remove_row(number);
             }
-            // a handed-over session keeps its mirror, and its wait for a predecessor, until the handover ends
+            // until its handover ends, a handed-over session keeps its copy current, and goes on waiting for
+            // any stanzas of its own predecessor
             if !session.stream.is_handed_over() {
                 session.stream.apply(StreamEvent::EndInheritance);
                 session.stream.end_mirror();
@@ -343,13 +346,13 @@ impl SessionRegistry {
         }
     }
 
-    /// Deletes the copy of a released session whose handover has ended.
+    /// Forgets a predecessor whose handover has ended, and deletes its copy.
     pub fn end_handover(&self, session: &BoundSession) {
         session.stream.end_mirror();
         self.handing_over.lock().remove(&session.number);
     }
 
-    /// Like [`Self::local`], and also finds a released session whose handover has not ended.
+    /// Like [`Self::local`], and also finds an ended session that still forwards stanzas to its successor.
     pub(super) fn local_or_handing_over(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.local(number).or_else(|| self.handing_over.lock().get(&number).cloned())
     }
@@ -361,8 +364,7 @@ impl SessionRegistry {
         sessions
     }
 
-    /// Sets the session's priority in the session table. `None` means that the session is not
-    /// available.
+    /// Sets the session's priority in the session table. `None` means that the session is not available.
     pub fn set_priority(&self, session: &BoundSession, priority: Option<i8>) {
         let row = session.change(|row| row.priority = priority);
         if self.local.contains_key(&session.number) {
@@ -438,7 +440,7 @@ impl SessionRegistry {
             {
                 *entry = served;
             } else if entry.row.flags & CONTINUED != 0 {
-                // until the contest is decided, the client might be using one of the hidden sessions
+                // until the contest is decided, the client might be using an earlier session of this JID
                 for earlier in of_members.filter(|earlier| earlier.row.jid == entry.row.jid) {
                     entry.row.flags |= earlier.row.flags & CARBONS;
                     entry.row.priority = entry.row.priority.max(earlier.row.priority);
@@ -522,7 +524,7 @@ impl SessionRegistry {
         dedup_id: Option<DedupId>,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let outbox = session.outbox();
-        // do not slow the senders of a sleeping client: its outbox can stay half full for hours
+        // do not slow those who send to a disconnected client: its outbox can stay half full for hours
         if outbox.is_half_full() && !session.is_asleep() {
             self.congestion.note_stanza((session.number, Arc::clone(outbox)), &item.bytes);
         }
@@ -630,9 +632,10 @@ impl SessionRegistry {
                 && rival.owner != self.me()
             {
                 if session.stream.apply(StreamEvent::Contest) {
-                    // Record an adopted session as replaced here, because the rival's row might have arrived
-                    // before the adoption. Skip this if both have the same stamp: the rival is then adopted
-                    // too, and `has_outlived_successor` would mistake it for an ended successor.
+                    // If `session` was adopted, record here that the later session, `rival`, has replaced it,
+                    // because the row of `rival` might have arrived before the adoption. Skip this if both
+                    // have the same bind stamp: `rival` is then adopted too, and `has_outlived_successor`
+                    // would mistake it for an ended successor.
                     if session.stream.adoption().is_some()
                         && rival.row.bound > to_close.entry.row.bound
                     {
@@ -664,9 +667,8 @@ impl SessionRegistry {
         self.cluster.me().id
     }
 
-    /// The full JID for a new session. The server generates the resource if the client requests
-    /// none, or if the requested one is taken and the configuration says
-    /// [`ConflictPolicy::Rename`].
+    /// The full JID for a new session. The server generates the resource if the client requests none, or if
+    /// the requested one is taken and the configuration says [`ConflictPolicy::Rename`].
     fn choose_jid(
         &self,
         account: &BareJid,
@@ -674,7 +676,7 @@ impl SessionRegistry {
     ) -> Result<FullJid, StanzaError> {
         let Some(resource) = resource else { return Ok(random_resource(account)) };
         let jid = account.with_resource(resource).map_err(|_| StanzaCondition::BadRequest)?;
-        // a sleeping session does not occupy its resource, or its own client would be locked out for days
+        // a disconnected session does not occupy its resource, or its own client would be locked out for days
         let is_holder = |entry: &TableEntry<SessionRow>| {
             *entry.row.jid == *jid.as_str() && entry.row.flags & DISCONNECTED == 0
         };
@@ -711,7 +713,7 @@ fn changed_original<'a>(
     later: &SessionRow,
     mut hidden: impl Iterator<Item = &'a TableEntry<SessionRow>>,
 ) -> Option<&'a TableEntry<SessionRow>> {
-    // the earliest match is the original; later matches are adoptions too
+    // the earliest matching session is the original; any later one was adopted, like `later` itself
     let original = hidden.find(|earlier| {
         later.jid == earlier.row.jid
             && later.flags & CONTINUED != 0

@@ -5,8 +5,8 @@ use jabiru_cluster::support::hash::stable_hash;
 
 use crate::written_stanza::{behind_tag, written_attribute};
 
-/// Number of contacts whose latest roster push is remembered. Catching up might push the other contacts
-/// again. This is an unmeasured default.
+/// Number of contacts for which a session remembers the latest roster push. For further contacts, catching up
+/// might repeat a push that the client already has. This is an unmeasured default.
 const PUSHES_MAX: usize = 16;
 
 /// Hashes of the roster and the pushes that a client was sent. Known only to the session's node.
@@ -16,7 +16,8 @@ pub struct ShownRoster {
     whole: Option<u64>,
     /// For each contact pushed since that roster, the hashes of its address and of its item; oldest first.
     pushed: Vec<(u64, u64)>,
-    /// Set permanently if the client might have got roster stanzas in another order, or ignored one of them.
+    /// Set permanently if the hashes cannot be trusted: the client might have got the roster and its pushes
+    /// in another order, or ignored one of them.
     is_unknown: bool,
 }
 
@@ -58,7 +59,7 @@ impl ShownRoster {
             && self.whole == query().map(|query| stable_hash(items_of(query.as_ref())))
     }
 
-    /// Whether the latest push of a contact had the same item as this `<query/>`.
+    /// Whether the client has already got the item in `query`, in the latest roster push for that contact.
     pub fn has_push(&self, query: &[u8]) -> bool {
         let item = stable_hash(items_of(query));
         !self.is_unknown && self.pushed.iter().any(|(_, known)| *known == item)

@@ -1,8 +1,8 @@
 //! Defines how a client's stanza contributes to its deduplication id.
 //!
-//! The id is based on the stream's seed and the stanza's number in the stream. But a new stanza can get the
-//! number of an earlier one, as after an adoption, and simple clients reuse their `id` attributes. So the
-//! deduplication id also depends on the recipient, the `id` and the content.
+//! The id is based on a random number of the stream and the stanza's number in the stream. But a new stanza
+//! can get the number of an earlier one, as after an adoption, and simple clients reuse their `id`
+//! attributes. So the deduplication id also depends on the recipient, the `id` and the content.
 
 use jabiru_cluster::support::hash::stable_hash;
 use jabiru_xmpp::jid::Jid;
@@ -22,7 +22,7 @@ pub(super) fn recipient_hash(stanza: &Stanza) -> u64 {
 pub struct StanzaNumbering {
     /// Added to the count of stanzas to get a stanza's number. Only nodes of version 0.3.0 raise it.
     pub(super) offset: u32,
-    /// The stanzas for which version 0.3.0 might raise `offset`. This version only passes the list on.
+    /// Used only by nodes of version 0.3.0, to decide whether to raise `offset`. This version passes it on.
     uncertain: Vec<u64>,
     /// Whether the content goes into the id. `false` for a stream that began on a node of 0.3.0 while the
     /// cluster had a node of 0.2.0.
@@ -35,9 +35,9 @@ impl StanzaNumbering {
         Self { counts_content: true, ..Self::default() }
     }
 
-    /// A hash that distinguishes a stanza with an `id` from other stanzas with the same number. It covers the
-    /// `id` and the recipient, and also the content unless the `id` is a UUID. A `<delay/>` is left out,
-    /// because a client might add one when it sends the stanza again.
+    /// A hash that distinguishes a stanza with an `id` from other stanzas at the same position in the stream.
+    /// It covers the `id` and the recipient, and also the content unless the `id` is a UUID. A `<delay/>` is
+    /// left out, because a client might add one when it sends the stanza again.
     pub(super) fn hash_of(&self, stanza: &Stanza) -> u64 {
         let id = stanza.id.as_deref().unwrap_or_default();
         let name = stable_hash(id.as_bytes()) ^ recipient_hash(stanza);

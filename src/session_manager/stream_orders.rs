@@ -27,12 +27,12 @@ pub enum StreamOrder {
     /// Close the connection of the session, and make another node keep the session for its client. The answer
     /// says whether a node has taken it.
     Move(Arc<BoundSession>, oneshot::Sender<bool>),
-    /// Adopt a lost node's sessions: turn each copy into a published session that holds back new stanzas.
+    /// Adopt a lost node's sessions: turn each copy into a session that has a row and holds back new stanzas.
     Adopt(NodeId, LostSessions, oneshot::Sender<AdoptedSessions>),
 }
 
-/// The queue of orders. It needs no limit: it holds at most a contest and a move for each session,
-/// and an adoption for each lost node.
+/// The queue of jobs for `c2s`. It needs no limit: it holds at most a `Contest` and a `Move` for each
+/// session, and an `Adopt` for each lost node.
 #[derive(Debug)]
 pub struct StreamOrders {
     sender: mpsc::UnboundedSender<StreamOrder>,
@@ -47,12 +47,12 @@ impl Default for StreamOrders {
 }
 
 impl StreamOrders {
-    /// Queues an order.
+    /// Queues a job for `c2s`.
     pub fn send(&self, order: StreamOrder) {
         self.sender.send(order).expect("the queue has both ends");
     }
 
-    /// Waits for the next order.
+    /// Waits for the next job.
     pub async fn next(&self) -> StreamOrder {
         self.receiver.lock().await.recv().await.expect("the queue has both ends")
     }

@@ -9,7 +9,7 @@ use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
-/// What this node knows of a submitted message.
+/// The outcome, so far, of a message that an application, an operator or another server has submitted.
 #[derive(Debug, Default)]
 pub struct Submission {
     safe: SetOnce<()>,
@@ -47,7 +47,8 @@ impl Submission {
         self.safe.initialized()
     }
 
-    /// Cancels the routing of the message if that has not begun, because the sender will send it again.
+    /// Cancels the routing of the message if that has not begun. Called when the sending server resumes its
+    /// stream, because that server will then send the message again.
     pub fn withdraw(&self) {
         self.is_withdrawn.store(true, Ordering::SeqCst);
     }

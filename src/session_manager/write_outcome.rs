@@ -11,9 +11,8 @@ pub enum SessionWriteOutcome {
     /// The stanza is queued for the client. Presence and chat states may be held back while the
     /// client is inactive (XEP-0352).
     Written,
-    /// The stanza is a message or a call, and is queued until the disconnected client resumes.
-    /// Contains a copy of the message, which the caller reports to extensions such as push
-    /// notifications.
+    /// The stanza is a message or a Jingle request, and is queued until the disconnected client resumes.
+    /// Contains a copy of the message, which the caller reports to extensions such as push notifications.
     AwaitsResumption(Bytes),
     /// The session has received this message before. The new copy was dropped.
     Duplicate,
@@ -22,10 +21,10 @@ pub enum SessionWriteOutcome {
 /// Why a session did not accept a stanza.
 #[derive(Debug)]
 pub enum SessionWriteError {
-    /// The session has ended or is ending. The stanza is returned.
+    /// The session has ended or is ending. The caller gets the stanza back.
     SessionEnded(OutboxItem<DeliveryToken>),
-    /// The session was closed with `resource-constraint`, because the client does not read. All
-    /// queued stanzas are returned, the new one last.
+    /// The session was closed with `resource-constraint`, because the client does not read. The caller gets
+    /// all queued stanzas back, the new one last.
     Overflow(Vec<OutboxItem<DeliveryToken>>),
 }
 

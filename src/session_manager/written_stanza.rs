@@ -24,9 +24,9 @@ pub(crate) fn behind_tag(xml: &[u8]) -> &[u8] {
     memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
 }
 
-/// Whether `stanza` answers a request of a session, or pushes a change of a list that it has requested. Such
-/// a stanza must not go to the client's next session, which would mistake it for the answer to a request with
-/// the same id, or for the latest state.
+/// Whether `stanza` is an answer to a session's IQ request, or a push of its roster or block list. Such a
+/// stanza must not go to the client's next session, which would mistake it for the answer to its own request
+/// with the same id, or for the latest state of the list.
 pub fn is_answer_or_push(stanza: &[u8], account: &str) -> bool {
     StanzaClass::of(stanza).is_iq()
         && match written_attribute(stanza, b" type='") {

@@ -11,8 +11,7 @@ use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 use memchr::memmem::find;
 
-/// State of the proxy. It determines who acknowledges the stanzas that the stream sends: the client
-/// or this module.
+/// Says who acknowledges (XEP-0198) the stanzas for a BOSH client: the client itself, or this module.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum AckProxy {
     /// Neither the client nor this module has enabled stream management yet.
@@ -90,8 +89,7 @@ impl AckProxy {
         stanzas_before: u64,
     ) -> AckProxyAction {
         match self {
-            // with SASL2, the client may have enabled stream management during authentication
-            // (XEP-0388 §5)
+            // with SASL2, the client may have enabled stream management during authentication (XEP-0388 §5)
             Self::Undecided if element.starts_with(b"<success") => {
                 let is_enabled = ["<enabled", "<resumed"]
                     .iter()

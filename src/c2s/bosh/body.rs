@@ -160,8 +160,7 @@ impl BoshBody {
         Ok(())
     }
 
-    /// Whether the client only waits for data: the request transfers no elements and has no other
-    /// purpose.
+    /// Whether the client only waits for data: the request transfers no elements and has no other purpose.
     pub(super) fn is_empty(&self) -> bool {
         self.purpose == BoshPurpose::Transfer && self.payload.is_empty()
     }

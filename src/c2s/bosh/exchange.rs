@@ -54,7 +54,7 @@ const REPEATS_MAX: u32 = 50;
 /// Channel for the answer to a request.
 pub(crate) type BoshReply = oneshot::Sender<Bytes>;
 
-/// Pending requests and answers of one session.
+/// The unanswered HTTP requests of one BOSH session, and the data for their responses.
 #[derive(Debug)]
 pub(crate) struct BoshExchange {
     hold: usize,
@@ -62,8 +62,7 @@ pub(crate) struct BoshExchange {
     acknowledges: bool,
     /// Request id (`rid`) of the request that is handled next.
     next_rid: u64,
-    /// Requests that arrived out of order, by request id. They wait until all earlier requests have
-    /// arrived.
+    /// Requests that arrived out of order, by request id. They wait until all earlier requests have arrived.
     early_requests: BTreeMap<u64, (BoshBody, BoshReply)>,
     /// Requests that were accepted and not yet answered, in order.
     pending: VecDeque<PendingBoshRequest>,
@@ -71,8 +70,7 @@ pub(crate) struct BoshExchange {
     /// repeats a request gets the same answer again.
     sent_answers: VecDeque<(u64, Bytes)>,
     repeats: u32,
-    /// Session parameters to send as attributes of the first answer. Empty once that answer has
-    /// been sent.
+    /// Session parameters to send as attributes of the first answer. Empty once that answer has been sent.
     session_attributes: Vec<(&'static str, String)>,
     /// Elements that wait for the next answer.
     queued: VecDeque<Bytes>,
@@ -239,7 +237,7 @@ impl BoshExchange {
         self.idle_max = INACTIVITY_MAX;
         self.pending.push_back(PendingBoshRequest { rid, reply, since: now, is_lost: false });
         if let BoshPurpose::Pause(time) = request.purpose {
-            // give all pending requests empty answers, because a pausing client might not receive them
+            // answer all pending requests without stanzas, because a pausing client might miss the answers
             (0..self.pending.len()).for_each(|_| self.answer_oldest(Vec::new(), now));
             self.idle_max = time.min(PAUSE_MAX);
         }
@@ -266,8 +264,7 @@ impl BoshExchange {
         }
     }
 
-    /// Queues an element for the client. The next HTTP answers contain the queued elements in
-    /// order.
+    /// Queues an element for the client. The next HTTP answers contain the queued elements in order.
     pub(super) fn queue_element(&mut self, element: Bytes) {
         self.stanzas += u64::from(is_stanza(&element));
         self.queued_bytes += element.len();

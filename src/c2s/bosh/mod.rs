@@ -1,6 +1,5 @@
-//! The BOSH sessions (XEP-0124, XEP-0206) of this node. `web::bosh` receives their HTTP requests. A
-//! request that arrives at another node of the cluster is forwarded to the node that has the
-//! session.
+//! The BOSH sessions (XEP-0124, XEP-0206) of this node. `web::bosh` receives their HTTP requests. A request
+//! that arrives at another node of the cluster is forwarded to the node that has the session.
 
 mod ack_proxy;
 pub(super) mod body;
@@ -15,9 +14,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::bosh::session::BoshRequest;
 
-/// Maximum size of a small request, in bytes. Any request above this size counts as large. This
-/// node reads at most [`LARGE_MAX`] large requests at a time, to limit the memory that
-/// unauthenticated clients can occupy.
+/// Maximum size of a small request, in bytes. Any request above this size counts as large. This node reads at
+/// most [`LARGE_MAX`] large requests at a time, to limit the memory that unauthenticated clients can occupy.
 pub(super) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 const LARGE_MAX: usize = 64;
 
@@ -27,9 +25,8 @@ pub(super) struct BoshSessions {
     pub(super) sessions: Arc<DashMap<String, mpsc::Sender<BoshRequest>>>,
     pub(super) sessions_max: usize,
     pub(super) large_request_permits: Semaphore,
-    /// Cancellation handles for the requests that other nodes have forwarded to this node. Dropping
-    /// a handle cancels the request. The key is the forwarding node and the number that it gave to
-    /// the request.
+    /// Cancellation handles for the requests that other nodes have forwarded to this node. Dropping a handle
+    /// cancels the request. The key is the forwarding node and the number that it gave to the request.
     pub(super) forwarded: DashMap<(NodeId, u64), oneshot::Sender<()>>,
     /// Whether this node is stopping.
     pub(super) is_stopping: watch::Sender<bool>,

@@ -1,6 +1,5 @@
-//! The task of one BOSH session. It transfers data between the client's HTTP requests and "the
-//! stream", an in-process XMPP stream that the server handles like any other client connection
-//! (`net::socket`).
+//! The task of one BOSH session. It transfers data between the client's HTTP requests and "the stream", an
+//! in-process XMPP stream that the server handles like any other client connection (`net::socket`).
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -27,8 +26,7 @@ const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long the task waits for the XMPP stream to close if the BOSH session has ended with client
 /// data still unread. This is an unmeasured default.
 ///
-/// The value is high because the stream may read slowly, for example if the account exceeds its
-/// rate limit.
+/// The value is high because the stream may read slowly, for example if the account exceeds its rate limit.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// Limit for the client's data that waits to be written to the stream, in bytes. At the limit, the
@@ -138,8 +136,7 @@ impl BoshSession {
         let end = async {
             writer.write_all_buf(&mut self.unwritten).await?;
             writer.shutdown().await?;
-            // read until the stream ends, so that it can return its undelivered stanzas to the
-            // router
+            // read until the stream ends, so that it can return its undelivered stanzas to the router
             while reader.read_buf(&mut read).await? > 0 {
                 read.clear();
             }
@@ -217,10 +214,9 @@ impl BoshSession {
     /// On behalf of the client, tells the stream how many stanzas the client has received
     /// (XEP-0198). Does nothing unless the stream has requested an acknowledgement.
     ///
-    /// A stanza counts as received once a later HTTP request has confirmed the response that
-    /// carried it. If the client has confirmed no further stanzas, its pending HTTP request is
-    /// answered early. The client then sends its next HTTP request, which confirms the earlier
-    /// responses.
+    /// A stanza counts as received once a later HTTP request has confirmed the response that carried it. If
+    /// the client has confirmed no further stanzas, its pending HTTP request is answered early. The client
+    /// then sends its next HTTP request, which confirms the earlier responses.
     fn acknowledge(&mut self) {
         if let Some(answer) = self.ack_proxy.acknowledge(self.exchange.received()) {
             self.unwritten.extend_from_slice(&answer);

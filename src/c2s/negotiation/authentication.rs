@@ -30,17 +30,14 @@ use crate::negotiation::{ClientChannel, ClientStreamAction, FailedLogin, SaslAcc
 pub struct ExpectAuth {
     pub(super) channel: ClientChannel,
     pub(super) domain: Domain,
-    /// The `from` of the stream header, if it had one. The account that authenticates must match
-    /// it.
+    /// The `from` of the stream header, if it had one. The account that authenticates must match it.
     pub(super) from: Option<BareJid>,
-    /// Default language of the client's stanzas, from the stream header. A later header replaces
-    /// it.
+    /// Default language of the client's stanzas, from the stream header. A later header replaces it.
     pub(super) lang: Option<String>,
     /// Number of failed authentication attempts on this stream. Failures that cannot be password
     /// guesses are not counted (see [`SaslFailure::counts_as_attempt`]).
     pub(super) attempts: u32,
-    /// Number of the client's requests on this stream to create an account or to present an
-    /// invitation.
+    /// Number of the client's requests on this stream to create an account or to present an invitation.
     pub(super) registrations: u32,
     /// A valid invitation that the client has presented.
     pub(super) invitation: Option<PresentedInvitation>,
@@ -84,8 +81,7 @@ impl ExpectAuth {
             ("iq", CLIENT) if !self.must_start_tls(cx) => {
                 self.handle_registration(raw, cx.settings.registration.as_ref(), cx)
             }
-            // before authentication, no stanza is allowed (RFC 6120 §4.3.5), and no other element
-            // either
+            // before authentication, no stanza is allowed (RFC 6120 §4.3.5), and no other element either
             _ => Err(StreamCondition::NotAuthorized.into()),
         }
     }
@@ -167,7 +163,7 @@ impl ExpectAuth {
         first: Option<Vec<u8>>,
         cx: &mut ClientStreamContext<'_>,
     ) -> ClientStreamStep {
-        // the trace data of ANONYMOUS is optional, and not used
+        // ANONYMOUS needs no first message: its only content is optional trace data, which is ignored
         match first.or_else(|| (mechanism == Mechanism::Anonymous).then(Vec::new)) {
             Some(first) => self.handle_first_message(profile, mechanism, first, cx),
             None => {
@@ -302,9 +298,8 @@ impl ExpectAuth {
     /// Returns the channel bindings that were offered to the client. The result is empty if no
     /// offered mechanism uses channel binding.
     ///
-    /// SCRAM needs the result to detect a downgrade. With the flag `y`, a client claims that the
-    /// server offered no channel binding. SCRAM must refuse the login if that is untrue
-    /// (RFC 5802 §6).
+    /// SCRAM needs the result to detect a downgrade. With the flag `y`, a client claims that the server
+    /// offered no channel binding. SCRAM must refuse the login if that is untrue (RFC 5802 §6).
     fn bindings(&self, cx: &ClientStreamContext<'_>) -> ChannelBindings {
         messages::offered_bindings(&self.channel, &self.domain, cx.settings)
             .cloned()
@@ -341,9 +336,8 @@ impl ExpectAuth {
         }));
     }
 
-    /// Tells the client why its authentication attempt failed. If too many attempts have failed,
-    /// also ends the stream. The caller must already have counted the attempt with
-    /// [`Self::record_failure`].
+    /// Tells the client why its authentication attempt failed. If too many attempts have failed, also ends
+    /// the stream. The caller must already have counted the attempt with [`Self::record_failure`].
     pub(super) fn send_failure(
         self,
         ns: &str,

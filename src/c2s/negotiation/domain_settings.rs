@@ -54,8 +54,9 @@ pub(super) fn follow(
         return Ok(());
     };
     if !source.is_open(&domain) {
-        // Refuse the domain here only if `settings` still list it. Otherwise `header::check` refuses it
-        // later, after it has looked for other mistakes.
+        // The domain is not served. `header::check` normally refuses it later, after it has looked for other
+        // mistakes in the header. But that check would accept a domain that `settings` still list, so refuse
+        // such a domain here.
         return match settings.domains.contains(&domain) {
             true => Err(StreamCondition::HostUnknown.into()),
             false => Ok(()),

@@ -117,8 +117,7 @@ fn mechanisms(channel: &ClientChannel, domain: &Domain, settings: &ClientStreamS
     format!("<mechanisms xmlns='{SASL}'>{names}</mechanisms>{bindings}{sasl2}")
 }
 
-/// Returns the channel binding types to announce (XEP-0440), or `None` if no offered mechanism can
-/// use them.
+/// Returns the channel binding types to announce (XEP-0440), or `None` if no offered mechanism can use them.
 pub fn offered_bindings<'a>(
     channel: &'a ClientChannel,
     domain: &Domain,

@@ -157,8 +157,7 @@ pub enum ClientStreamAction {
     Authenticated,
     /// Look up this account, then pass in [`ClientStreamEvent::AccountLookedUp`].
     LookUpAccount(BareJid),
-    /// Run this check on a thread that may block, then pass in
-    /// [`ClientStreamEvent::PasswordVerified`].
+    /// Run this check on a thread that may block, then pass in [`ClientStreamEvent::PasswordVerified`].
     VerifyPassword(PlainPasswordCheck),
     /// Have another service check this password or token, then pass in
     /// [`ClientStreamEvent::ExternallyVerified`].
@@ -167,9 +166,8 @@ pub enum ClientStreamAction {
     VerifyFastToken(Box<FastTokenLogin>),
     /// Add SCRAM-SHA-512 keys to this stored account. The keys are in the given credentials.
     StoreSha512Keys(BareJid, Credentials),
-    /// Create a login token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenCreated`]. The
-    /// fields are the account, the id of the client's device, and the mechanism that the token is
-    /// for.
+    /// Create a login token (XEP-0484), then pass in [`ClientStreamEvent::FastTokenCreated`]. The fields are
+    /// the account, the id of the client's device, and the mechanism that the token is for.
     CreateFastToken(BareJid, String, TokenMechanism),
     /// Record that the client has authenticated, by SCRAM, with a temporary password.
     NoteTemporaryPassword,
@@ -184,11 +182,9 @@ pub enum ClientStreamAction {
     /// Bind the given resource for this account, then pass in [`ClientStreamEvent::Bound`]. If the
     /// resource is `None`, generate one.
     Bind(BareJid, Option<String>),
-    /// Resume a session of this account on this stream, then pass in
-    /// [`ClientStreamEvent::Resumed`].
+    /// Resume a session of this account on this stream, then pass in [`ClientStreamEvent::Resumed`].
     Resume(BareJid, ClientResumeRequest),
-    /// Enable these features for the bound session, then pass in
-    /// [`ClientStreamEvent::FeaturesEnabled`].
+    /// Enable these features for the bound session, then pass in [`ClientStreamEvent::FeaturesEnabled`].
     EnableFeatures(InlineFeatures),
     /// Write these elements ahead of everything in the outbox. The session is already bound or
     /// resumed, so stanzas for it may be waiting there.

@@ -48,9 +48,8 @@ pub(super) struct Sasl2Request {
     fast: Option<Fast>,
     /// The mechanism for which the client requests a new login token (XEP-0484).
     pub(super) requested_token: Option<TokenMechanism>,
-    /// Whether the client requests an upgrade of the account's credentials to SCRAM-SHA-512
-    /// (XEP-0480). In the upgrade, the client sends a hash of its password, and the server derives
-    /// the new keys.
+    /// Whether the client requests an upgrade of the account's credentials to SCRAM-SHA-512 (XEP-0480). In
+    /// the upgrade, the client sends a hash of its password, and the server derives the new keys.
     pub(super) requests_upgrade: bool,
     /// The `<token/>` element to send in `<success/>`, if the client has logged in with a token and
     /// gets a new one. Otherwise empty. The other fields come from the client; the server sets this
@@ -331,8 +330,7 @@ impl Sasl2Completion {
             return State::ExpectBind(ExpectBind::new(self.account, self.stream.lang));
         };
         let server_part = match &self.device {
-            // a device always gets the same resource, so that its earlier session ends (XEP-0386
-            // §3.2)
+            // a device always gets the same resource, so that its earlier session ends (XEP-0386 §3.2)
             Some(device) if !self.has_conflict => {
                 let data = [self.account.as_str(), device].join("\0");
                 let mut name =
@@ -388,9 +386,8 @@ impl Sasl2Completion {
         }
     }
 
-    /// Handles the result of [`ClientStreamAction::EnableFeatures`]. `sm_element` is the
-    /// `<enabled/>` element of stream management. It is empty if the client did not request stream
-    /// management.
+    /// Handles the result of [`ClientStreamAction::EnableFeatures`]. `sm_element` is the `<enabled/>` element
+    /// of stream management. It is empty if the client did not request stream management.
     pub(super) fn handle_enabled_features(
         mut self: Box<Self>,
         sm_element: &Bytes,

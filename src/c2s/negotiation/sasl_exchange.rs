@@ -140,7 +140,7 @@ impl Authenticating {
         let Self { stream, mut profile, exchange } = self;
         let message = match (decode_message(raw), &exchange) {
             (Ok(message), _) => message.unwrap_or_default(),
-            // this response only acknowledges a rejected token, so invalid content is ignored
+            // this response only acknowledges a rejected OAUTHBEARER token, so invalid content is ignored
             (Err(_), SaslExchange::ExpectEnd(_)) => Vec::new(),
             (Err(failure), _) => return stream.fail_attempt(profile.ns(), failure, cx),
         };

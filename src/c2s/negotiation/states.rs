@@ -45,8 +45,7 @@ pub enum State {
     ExpectAuth(ExpectAuth),
     /// TLS is being started for this domain.
     StartingTls(Domain),
-    /// An invitation that the client has presented is being checked. The stanza is the client's
-    /// request.
+    /// An invitation that the client has presented is being checked. The stanza is the client's request.
     CheckingInvitation(ExpectAuth, Stanza, PresentedInvitation),
     /// An account is being created. The stanza is the client's request.
     Registering(ExpectAuth, Stanza),
@@ -77,8 +76,7 @@ pub struct ExpectClientHeader {
     known: KnownIdentity,
 }
 
-/// What the server knows about the client from an earlier stream header or login on the same
-/// connection.
+/// What the server knows about the client from an earlier stream header or login on the same connection.
 #[derive(Debug)]
 enum KnownIdentity {
     Nothing,
@@ -217,8 +215,7 @@ impl ExpectClientHeader {
         Self { channel, known: KnownIdentity::Nothing }
     }
 
-    /// Creates the state in which an authenticated client must restart the stream with a new
-    /// header.
+    /// Creates the state in which an authenticated client must restart the stream with a new header.
     pub(super) fn authenticated(channel: ClientChannel, account: BareJid) -> Self {
         Self { channel, known: KnownIdentity::Account(account) }
     }
@@ -253,8 +250,7 @@ impl ExpectClientHeader {
                 cx.send(messages::features_after_auth(&others));
                 Ok(State::ExpectBind(ExpectBind::new(account, client_header.lang)))
             }
-            // a client that authenticated for one domain, or started TLS for it, cannot switch to
-            // another
+            // a client that authenticated for one domain, or started TLS for it, cannot switch to another
             KnownIdentity::Domain(_) | KnownIdentity::Account(_) => {
                 Err(StreamCondition::HostUnknown.into())
             }

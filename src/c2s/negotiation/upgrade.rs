@@ -1,6 +1,5 @@
-//! The upgrade task (XEP-0480) that adds SCRAM-SHA-512 keys to an account that has none. After
-//! authenticating with SASL2, the client sends its salted and hashed password, and the server
-//! derives the keys from it.
+//! The upgrade task (XEP-0480) that adds SCRAM-SHA-512 keys to an account that has none. After authenticating
+//! with SASL2, the client sends its salted and hashed password, and the server derives the keys from it.
 
 use jabiru_sasl as sasl;
 use jabiru_sasl::credentials::Credentials;
@@ -20,7 +19,7 @@ use crate::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings
 /// The name of the upgrade task.
 const TASK: &str = "UPGR-SCRAM-SHA-512";
 
-/// State while an authenticated client carries out the upgrade task.
+/// State while an authenticated client carries out the upgrade to SCRAM-SHA-512 keys (XEP-0480).
 #[derive(Debug)]
 pub struct ScramUpgrade {
     stream: ExpectAuth,
@@ -34,9 +33,9 @@ pub struct ScramUpgrade {
     is_started: bool,
 }
 
-/// Whether the upgrade task is offered on this stream. It is offered if SCRAM-SHA-512 keys are
-/// enabled in the configuration, a SCRAM mechanism is offered, and the stream uses TLS. TLS is
-/// required because the hash that the client sends is as sensitive as the password.
+/// Whether this stream offers the task that adds SCRAM-SHA-512 keys to an account (XEP-0480). It is offered
+/// if SCRAM-SHA-512 keys are enabled in the configuration, a SCRAM mechanism is offered, and the stream uses
+/// TLS. TLS is required because the hash that the client sends is as sensitive as the password.
 pub(super) fn is_offered(
     channel: &ClientChannel,
     domain: &Domain,
@@ -61,7 +60,7 @@ pub(super) fn upgrade_feature(
     }
 }
 
-/// Whether an `<authenticate/>` element requests the upgrade task.
+/// Whether an `<authenticate/>` element requests the upgrade to SCRAM-SHA-512 keys (XEP-0480).
 pub(super) fn is_requested(authenticate: &Element) -> bool {
     let mut requested =
         authenticate.elements().filter(|element| element.is("upgrade", SASL_UPGRADE));

@@ -187,8 +187,9 @@ impl C2sStream<'_> {
         }
     }
 
-    /// If the client's acknowledgement is overdue, stores offline copies of its unacknowledged messages, and
-    /// wakes the client. This is needed because a phone can suspend an app without closing its connection.
+    /// If the client's acknowledgement is overdue, stores its unacknowledged messages in the mailbox too, and
+    /// wakes the client by push. This is needed because a phone can suspend an app without closing its
+    /// connection.
     pub(crate) fn handle_overdue(&mut self, connection: &mut StreamConnection<DeliveryToken>) {
         let Some(items) = connection.take_overdue() else { return };
         let mut items: Vec<_> = items.collect();
@@ -199,7 +200,8 @@ impl C2sStream<'_> {
         if let Some(state) = &mut self.stream_management {
             let waking = items.iter().map(|item| &item.bytes).filter(|bytes| may_wake(bytes));
             let mut unreported = waking.skip(state.reported_count).peekable();
-            // `can_wake` reads a table, so it is called last: usually only presence is unacknowledged
+            // `can_wake` reads a table, so call it only if an unreported message exists: usually only
+            // presence is unacknowledged
             if unreported.peek().is_some() && router.hooks.can_wake(&self.session.jid) {
                 let messages: Vec<Bytes> = unreported.cloned().collect();
                 state.reported_count += messages.len();
@@ -229,7 +231,8 @@ impl C2sStream<'_> {
             ("a", Some(state)) => {
                 let h = raw.number("h").ok_or(StreamCondition::BadFormat)?;
                 if connection.acknowledge(h).is_err() {
-                    // write the stream error here, because `StreamCondition` lacks a child that it needs
+                    // write the stream error here, because `StreamCondition` cannot express
+                    // `<handled-count-too-high/>`
                     self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
                 }
@@ -316,7 +319,7 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, Some(entry)), enabled)
     }
 
-    /// Enters the stream `id` of `session` in the resumption table. Returns `None` if the table refuses it.
+    /// Adds the stream `id` of `session` to this node's table of resumable streams. `None` if that is full.
     pub(crate) fn make_resumable(
         &self,
         session: &BoundSession,

@@ -122,7 +122,7 @@ impl C2sStream<'_> {
                 // has closed this connection, its messages in the socket are not handled: they would get
                 // later timestamps than the newer messages that it has sent through that node.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
-                    // stamp the queued messages, which might have become late because nothing was written
+                    // add a `<delay/>` to the queued messages that have become late, as nothing was written
                     // during the wait
                     self.session.stamp_waiting();
                     return Ok(());
@@ -138,7 +138,7 @@ impl C2sStream<'_> {
                 C2sStreamEnd::ConnectionClosed
             }
         };
-        // what the client has acknowledged must not be delivered again
+        // still handle the `<a/>` elements in the input, so that acknowledged stanzas are not delivered again
         while let Ok(Some(Frame::Element(raw))) = self.framer.next(&mut connection.buffer) {
             if raw.is("a", STREAM_MANAGEMENT, CLIENT) {
                 self.process_stream_management(&raw, connection).map_err(C2sStreamEnd::Failed)?;

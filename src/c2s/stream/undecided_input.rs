@@ -23,7 +23,7 @@ use tokio::time::{Sleep, sleep};
 use crate::stream::stream_management::ACK_DELAY_MAX;
 use crate::stream::{C2sStream, C2sStreamEnd};
 
-/// While this many bytes wait, the server does not read from the client. Unmeasured default.
+/// While this many bytes wait for the filter, the server does not read from the client. Unmeasured default.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The client's elements that wait for the filter. A stream has this value only while some elements wait.
@@ -89,15 +89,15 @@ impl C2sStream<'_> {
         self.listener.router.filtering.decision(&message, origin)
     }
 
-    /// Fails with `end` if no elements wait. Otherwise remembers `end`, so that the stream ends once the
-    /// waiting elements are handled.
+    /// Fails with `end` if no elements wait for the filter. Otherwise remembers `end`, so that the stream
+    /// ends once the waiting elements are handled.
     pub(super) fn end_behind_undecided(&mut self, end: C2sStreamEnd) -> Result<(), C2sStreamEnd> {
         let Some(input) = &mut self.undecided else { return Err(end) };
         input.end.get_or_insert(end);
         Ok(())
     }
 
-    /// Handles the elements that need not wait any longer. Fails if the stream has to end.
+    /// Handles the queued elements that no longer wait for the filter. Fails if the stream has to end.
     pub(super) fn process_decided(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -135,8 +135,9 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Whether the waiting messages must still be routed although the server has ended the session. `false`
-    /// if the client will send them again after a resumption, or if its account is banned or removed.
+    /// Whether the messages that wait for the filter must still be routed although the server has ended the
+    /// session. `false` if the client will send them again after a resumption, or if its account is banned or
+    /// removed.
     fn outlasts_session(&self, input: &UndecidedInput) -> bool {
         let is_closed = matches!(input.end, Some(C2sStreamEnd::Closed));
         let account = self.session.jid.bare();
@@ -145,8 +146,8 @@ impl C2sStream<'_> {
                 || self.listener.accounts.may_be_used(&account) != Ok(false))
     }
 
-    /// Handles the elements that still wait when the server ends the stream. Returns whether all were
-    /// handled.
+    /// Handles the elements that still wait for the filter when the server ends the stream. Returns whether
+    /// all were handled.
     pub(super) async fn finish_undecided(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -165,7 +166,7 @@ impl C2sStream<'_> {
     }
 
     /// Sends the client an error for a message that the filter has refused, unless the refusal is to be
-    /// silent. Ends the message's token.
+    /// silent. Ends the message's delivery token.
     pub(super) fn refuse_filtered(&self, message: &Stanza, why: &Refusal, token: DeliveryToken) {
         let send_error = || {
             if let Some(answer) = why.answer(message) {

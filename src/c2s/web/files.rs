@@ -60,7 +60,7 @@ struct HttpDownload {
 /// node, and the limit of the client's IP address.
 type TransferPermits = (OwnedSemaphorePermit, AddressPermit);
 
-/// Whether a URL path is that of an uploaded file, or the old link of an imported one.
+/// Whether a URL path is that of an uploaded file, or of an imported file on its former server.
 pub(super) fn is_file_path(uploads: &Uploads, path: &str) -> bool {
     path.starts_with(URL_PATH) || uploads.imported_slot(path) != Ok(None)
 }

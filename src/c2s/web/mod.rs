@@ -47,9 +47,8 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// What a connection is used for, according to its requests.
 #[derive(Default)]
 struct HttpConnectionUse {
-    /// For a client behind a proxy, the permit that counts this connection against the limit of the
-    /// client's own IP address. `None` for a direct connection, which was counted when it was
-    /// accepted.
+    /// For a client behind a proxy, the permit that counts this connection against the limit of the client's
+    /// own IP address. `None` for a direct connection, which was counted when it was accepted.
     address_permit: Mutex<Option<AddressPermit>>,
     /// The client's address, if a WebSocket was started.
     websocket_client: OnceLock<IpAddr>,
@@ -115,9 +114,9 @@ impl PendingClient<'_> {
         let service = service_fn(move |request| {
             let service_usage = Arc::clone(&service_usage);
             async move {
-                // A proxy may reuse a connection that has served BOSH or a file, which cannot become a
-                // WebSocket any more. The connection is closed without an answer, so that the proxy repeats
-                // the request on a new connection (RFC 9112 §9.3.1).
+                // A proxy might request a WebSocket on a connection that has already served BOSH or a file.
+                // Such a connection cannot become a WebSocket, so it is closed without an answer. The proxy
+                // then repeats the request on a new connection (RFC 9112 §9.3.1).
                 let has_transferred = service_usage.has_transferred.load(Ordering::Relaxed);
                 let protocol = request.headers().get(UPGRADE);
                 let is_websocket =

@@ -6,9 +6,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval at which the progress of a connection is checked. A connection must transfer at least
-/// [`MOVED_BYTES_MIN`] bytes in each interval, which amounts to 1 KiB a second. Both values are
-/// unmeasured defaults: even the slowest phones reach that rate, and few lose their network for
-/// more than a minute.
+/// [`MOVED_BYTES_MIN`] bytes in each interval, which amounts to 1 KiB a second. Both values are unmeasured
+/// defaults: even the slowest phones reach that rate, and few lose their network for more than a minute.
 const INTERVAL: Duration = Duration::from_secs(60);
 const MOVED_BYTES_MIN: u64 = 60 << 10;
 

@@ -177,9 +177,8 @@ fn parse_address(text: &str) -> Option<IpAddr> {
 
 /// Returns the elements of a comma-separated header, in order.
 ///
-/// An element that is not valid UTF-8 becomes an empty string, and the other elements are kept.
-/// This matters for `X-Forwarded-For`: invalid text from a client must not hide the address that a
-/// proxy has appended.
+/// An element that is not valid UTF-8 becomes an empty string, and the other elements are kept. This matters
+/// for `X-Forwarded-For`: invalid text from a client must not hide the address that a proxy has appended.
 fn header_elements<'a, B>(
     request: &'a Request<B>,
     name: &HeaderName,

@@ -29,7 +29,7 @@ impl CopyPhase {
         follows
     }
 
-    /// Whether the whole session was sent to the backup node, so later changes reach an adoptable copy.
+    /// Whether the whole session was sent to the backup node, so that it could adopt the copy.
     pub fn is_complete(self) -> bool {
         matches!(self, Self::Complete | Self::Confirmed)
     }

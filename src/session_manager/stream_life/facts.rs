@@ -67,10 +67,10 @@ pub struct AdoptedFrom {
     /// Number of stanzas at the start of the queue that the lost node had too.
     pub known_count: u32,
     /// Whether the lost node might have gone on serving the client, because it only fell silent, or because
-    /// the adopting node stood still.
+    /// the adopting node had a standstill.
     pub is_silent: bool,
     /// Whether the adopted session has since taken the queue of another session, possibly that of the lost
-    /// node. Encoded separately, at the end of the message that carries the facts.
+    /// node. Encoded separately, at the end of the message that carries the `StreamFacts`.
     #[serde(skip)]
     pub has_merged: bool,
 }
@@ -86,18 +86,18 @@ pub struct Fork {
 }
 
 impl Fork {
-    /// Whether a client with the count `h` might have received stanzas from the other node. `acknowledged` is
-    /// the client's last count at this node.
+    /// Whether a client with the count `h` might have received stanzas from the fork's other node.
+    /// `acknowledged` is the client's last count at this node.
     pub fn is_possible(self, acknowledged: u32, h: u32) -> bool {
         !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
 
-    /// Whether the other node refuses a client with the count `h`.
+    /// Whether a client with the count `h` has received the marker, so that the fork's other node refuses it.
     pub fn is_over(self, h: u32) -> bool {
         !is_above(self.marker, h)
     }
 
-    /// Combines two forks that are open at the same time: the lower `common`, and the higher `marker`.
+    /// Combines two simultaneous forks of a stream. Keeps the lower `common` and the higher `marker`.
     pub(super) fn joined(self, other: Self) -> Self {
         Self {
             common: if is_above(self.common, other.common) { other.common } else { self.common },
@@ -134,9 +134,9 @@ pub struct StreamFacts {
     pub id: Box<str>,
     /// The number from which the deduplication ids of the client's messages are derived.
     pub seed: u64,
-    /// See [`Epoch`].
+    /// How often the client has resumed the stream.
     pub epoch: Epoch,
-    /// How many copies of the session were begun. If two copies are adopted, the higher number wins.
+    /// How many copies of the session were begun. If two copies are adopted, the later copy wins the contest.
     pub copies: u32,
     /// The longest time for which the client wants the stream to stay resumable, in seconds.
     pub seconds_max: Option<u32>,
@@ -154,7 +154,7 @@ pub struct StreamFacts {
 pub type StreamRank = (Epoch, bool, bool, u32);
 
 impl StreamFacts {
-    /// The facts of a new stream.
+    /// Returns the state of a new stream.
     pub fn new(id: Box<str>, seed: u64, seconds_max: Option<u32>) -> Self {
         Self {
             id,
@@ -169,19 +169,21 @@ impl StreamFacts {
         }
     }
 
-    /// The facts after the client has resumed the stream.
+    /// Returns the stream's state after the client has resumed it.
     pub fn resumed(self) -> Self {
         let epoch = self.epoch.saturating_add(1);
         Self { epoch, may_repeat: false, attachment: Attachment::Connected, ..self }
     }
 
-    /// Returns the facts for a session that is made from a copy. `acknowledged` is the client's count there.
+    /// Returns the stream's state for a session that is adopted from a copy. `acknowledged` is the client's
+    /// count in that copy.
     pub fn adopted(self, from: AdoptedFrom, acknowledged: u32, now: Since) -> Self {
         let sent = acknowledged.wrapping_add(from.known_count);
         let unknown = Suspension { sent, is_exact: false, lost: now, pushed: None };
         let mut suspension = self.suspension().unwrap_or(unknown);
         if matches!(self.attachment, Attachment::Suspended(_)) && !from.is_silent {
-            // the copy may be outdated: the client may have resumed at the killed node after its last batch
+            // the copy might be outdated: the client might have resumed at the killed node after that node
+            // had sent its last batch
             suspension = Suspension { sent, is_exact: false, ..suspension };
         }
         suspension.is_exact |= from.is_silent;
@@ -235,15 +237,16 @@ impl StreamFacts {
         self.fork.filter(|fork| !fork.is_over(h))
     }
 
-    /// If the stream was adopted from a silent node, returns the client's count that serves as the fork's
-    /// marker: one more than the number of stanzas that the copy shows as sent.
+    /// If the stream was adopted from a silent node, returns the count that the client will have once it has
+    /// received the fork's marker: one more than the number of stanzas that the copy shows as sent.
     pub fn marker_of_adopter(&self) -> Option<u32> {
         let suspension = self.adoption().filter(|from| from.is_silent).and(self.suspension())?;
         Some(suspension.sent.wrapping_add(1))
     }
 
-    /// Returns how many queued stanzas after the count `h` precede a fork's marker. They must keep their
-    /// positions, because the silent node might apply the client's count to its own copies of them.
+    /// Returns how many queued stanzas lie between the client's count `h` and a fork's marker. These stanzas
+    /// must not be dropped or reordered: the silent node has them too, and would use the client's count to
+    /// decide which of them have arrived.
     pub fn fixed_count(&self, h: u32) -> usize {
         let markers = self.marker_of_adopter().into_iter().chain(self.fork.map(|fork| fork.marker));
         let ahead = markers.filter(|marker| is_above(*marker, h));
@@ -256,8 +259,8 @@ impl StreamFacts {
         (self.epoch, self.adoption().is_none(), self.suspension().is_none(), self.copies)
     }
 
-    /// Makes the suspension's times (`lost`, `pushed`) older by `time`. Call this before encoding the facts,
-    /// even with zero, because the encoded ages are those of the last call.
+    /// Moves the times `lost` and `pushed` of a disconnected stream back by `time`. Call this before encoding
+    /// `self`, even with zero: these times are encoded as ages, which only this function brings up to date.
     pub fn add_age(&mut self, time: Duration) {
         if let Some(suspension) = self.suspension_mut() {
             suspension.lost = suspension.lost.older_by(time);
@@ -265,8 +268,8 @@ impl StreamFacts {
         }
     }
 
-    /// How much longer the suspended stream can be resumed. `usual` is the limit for any client. `longest` is
-    /// the limit for this client, and applies only until a push notification is sent to it.
+    /// How much longer the disconnected stream can be resumed. `usual` is the limit for any client. `longest`
+    /// is the limit for this client, and applies only until a push notification is sent to it.
     pub fn time_left(&self, usual: Duration, longest: Duration) -> Duration {
         let Some(Suspension { lost, pushed, .. }) = self.suspension() else { return usual };
         let after_push = pushed.map(|pushed| usual.saturating_sub(pushed.elapsed()));

@@ -96,7 +96,7 @@ pub enum StreamEvent {
         /// The present moment.
         now: Since,
     },
-    /// The client resumes the stream in the same session. The value is the epoch before the resumption.
+    /// The client resumes the stream in the same session. The value is the number of earlier resumptions.
     Resume(Epoch),
     /// A push notification was sent to the client.
     Push(Since),
@@ -108,7 +108,7 @@ pub enum StreamEvent {
     Fork {
         /// The client's last count.
         acknowledged: u32,
-        /// The count of the first stanza that the copy cannot have.
+        /// The client's count once it has received the first stanza that the copy cannot have.
         marker: u32,
         /// Whether the session is marked as disconnected.
         is_asleep: bool,
@@ -168,7 +168,7 @@ pub enum Change {
     Refused,
     /// State that only this node has.
     Local,
-    /// The facts, which the backup node must get.
+    /// The stream's `StreamFacts`, which the backup node must get.
     Facts,
 }
 
@@ -254,8 +254,8 @@ impl StreamLife {
         self.is_being_adopted
     }
 
-    /// The epoch for [`StreamEvent::Resume`]. `None` if a resumption needs a successor, because another
-    /// session may have, or be about to take, a part of the stream.
+    /// The number of resumptions so far, for [`StreamEvent::Resume`]. `None` if a resumption needs a
+    /// successor, because another session might have, or be about to take, a part of the stream.
     pub fn undisputed_epoch(&self) -> Option<Epoch> {
         let facts = self.facts()?;
         (self.role == Role::Owner && !self.has_gap() && facts.fork.is_none()).then_some(facts.epoch)

@@ -258,7 +258,8 @@ proptest! {
             if before.role.successor().is_some() {
                 prop_assert!(life.has_gap() && (!is_handover || change == Change::Refused));
             }
-            // another session may have been told the counts, so the client must not resume here any more
+            // a session that has left the role `Owner` might have told another session its counts, so it must
+            // never regain that role or be resumed
             if before.role != Role::Owner {
                 prop_assert_ne!(life.role, Role::Owner);
                 prop_assert_eq!(facts_of(&life).epoch, facts_of(&before).epoch);

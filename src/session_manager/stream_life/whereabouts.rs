@@ -1,4 +1,4 @@
-//! Tracks the streams that have no session on this node: those that are about to arrive, and those that have
+//! Tracks the streams that have no session on this node: those that it is taking over, and those that have
 //! recently moved away or ended.
 
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ pub enum StreamExit {
     Moved(NodeId, Instant),
     /// The stream has ended. The value is the number of the client's stanzas that were safe.
     Ended(u32),
-    /// The stream has ended while some of the client's messages were not safe. The safe count can still grow.
+    /// The stream has ended while some of the client's messages were not safe. More can still become safe.
     Ending(Arc<ClientTokens>),
 }
 
@@ -44,7 +44,7 @@ impl StreamExit {
     }
 }
 
-/// The streams that are arriving at this node, and those that have recently left it or ended.
+/// The streams that this node is taking over, and those that have recently left it or ended.
 #[derive(Debug, Default)]
 pub struct Whereabouts(Mutex<StreamsById>);
 
@@ -55,13 +55,13 @@ struct StreamsById {
     departed: [HashMap<Box<str>, (BareJid, StreamExit)>; 2],
 }
 
-/// Marks a stream as arriving at this node. Drop it when the stream has arrived, or will not arrive.
+/// A guard that exists while this node takes a stream over. Drop it when the attempt has succeeded or failed.
 #[derive(Debug)]
 pub struct Arrival<'a>(&'a Whereabouts, Box<str>);
 
 impl Whereabouts {
     /// Notes that this node begins to take the stream `id` from another node, or from an earlier connection.
-    /// Returns `None` if the stream is already arriving.
+    /// Returns `None` if another task is already doing so.
     pub fn begin_arrival(&self, id: &str) -> Option<Arrival<'_>> {
         match self.0.lock().arriving.entry(id.into()) {
             Entry::Occupied(_) => return None,
@@ -81,12 +81,12 @@ impl Whereabouts {
         }
     }
 
-    /// Whether the stream has an [`Arrival`].
+    /// Whether a task of this node is taking the stream `id` over.
     pub fn is_arriving(&self, id: &str) -> bool {
         self.0.lock().arriving.contains_key(id)
     }
 
-    /// Waits until the stream's current arrival, if any, has ended.
+    /// If a task of this node is taking the stream `id` over, waits until it has succeeded or failed.
     pub async fn wait_for_arrival(&self, id: &str) {
         let arrival = self.0.lock().arriving.get(id).map(watch::Sender::subscribe);
         if let Some(mut arrival) = arrival {
