@@ -67,9 +67,8 @@ pub struct ExtensionInfo {
     pub host_features: &'static [&'static str],
     /// An additional identity of the server in disco#info, if there is one: category and type.
     pub host_identity: Option<(&'static str, &'static str)>,
-    /// A subdomain at which the extension also answers, as a label and a display name. Some clients
-    /// look for a service only at a subdomain. With `None`, the extension answers only at the
-    /// server's own domains.
+    /// A subdomain at which the extension also answers, as a label and a display name. Some clients look for
+    /// a service only at a subdomain. With `None`, the extension answers only at the server's own domains.
     ///
     /// The label is put before each of these domains: `upload` turns `example.org` into
     /// `upload.example.org`. The display name is shown in disco#items. A subdomain that is listed
@@ -227,7 +226,8 @@ pub enum Effect {
         /// The address that gets the presence.
         viewer: Jid,
     },
-    /// Sends the viewer unavailable presence from sessions that came online while it was losing access.
+    /// Sends a contact unavailable presence from sessions that came online while the contact was losing the
+    /// right to see them.
     HideSessions(EndOfRight),
     /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
     /// may read it.
@@ -300,13 +300,12 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     fn send_presence_to_observers(&self, presence: &Stanza);
 
     /// Tells all extensions that a session of this node may now see the presence of `accounts`
-    /// ([`PresenceHooks::accounts_visible`]). Must be called whenever a session gains that
-    /// permission.
+    /// ([`PresenceHooks::accounts_visible`]). Must be called whenever a session gains that permission.
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>);
 
-    /// Sends `presence`, the current presence of `session`, to accounts that have just been allowed
-    /// to see it. Accounts in `viewers` that have already received it are skipped. The caller must
-    /// hold the lock of [`BoundSession::sent_presence`].
+    /// Sends `presence`, the current presence of `session`, to `viewers`, which have just been allowed to see
+    /// it. Those that have already received it are skipped. The caller must hold the lock of
+    /// [`BoundSession::sent_presence`].
     fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>);
 
     /// Adds a job to the account queue of an account, where it runs after all earlier ones. Returns
@@ -346,8 +345,7 @@ pub enum WaitingPlace<'a> {
 /// Says who gets copies of a message: the other sessions of its sender, or those of its recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopySide<'a> {
-    /// Copies of a message that an account of this server has sent. They go to the account's other
-    /// sessions.
+    /// Copies of a message that an account of this server has sent. They go to the account's other sessions.
     Sent,
     /// Copies of a message that an account of this server receives. They go to the sessions that do
     /// not get the original. The fields are:
@@ -508,10 +506,9 @@ pub trait Extension: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns the change that a request makes to a flag of the requesting session, or `None` if it
-    /// changes no flag. Session flags hold state that other nodes must know, such as whether
-    /// carbons are enabled. Called before [`Self::answer`], for each request from a client to its
-    /// own account.
+    /// Returns the change that a request makes to a flag of the requesting session, or `None` if it changes
+    /// no flag. Session flags hold state that other nodes must know, such as whether carbons are enabled.
+    /// Called before [`Self::answer`], for each request from a client to its own account.
     fn session_flag_change(
         &self,
         request: &Stanza,
@@ -613,14 +610,12 @@ pub trait Extension: fmt::Debug + Send + Sync {
     }
 }
 
-/// Hooks that see every message sent by or to an account of this server. They may change or copy
-/// the message.
+/// Hooks that see every message sent by or to an account of this server. They may change or copy the message.
 pub trait MessageHooks: fmt::Debug + Send + Sync {
     /// Removes an embedded request from a message, and returns the request.
     ///
-    /// A client of this server can send a message that also asks its own account to do something,
-    /// such as storing a read marker (XEP-0490). The router handles that request before the
-    /// message.
+    /// A client of this server can send a message that also asks its own account to do something, such as
+    /// storing a read marker (XEP-0490). The router handles that request before the message.
     fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
         let _ = message;
         None
@@ -643,8 +638,7 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Whether [`Self::copies_for_sessions`] would copy this message to the recipient's other
-    /// sessions.
+    /// Whether [`Self::copies_for_sessions`] would copy this message to the recipient's other sessions.
     fn is_copied(&self, message: &Stanza) -> bool {
         let _ = message;
         false
@@ -665,8 +659,8 @@ pub struct EndedAccounts(pub BTreeMap<BareJid, u64>);
 /// again until both hooks of all listeners have succeeded. After an error or the loss of a node the hooks are
 /// called again, so repeating them must be harmless.
 pub trait AccountEndListener: fmt::Debug + Send + Sync {
-    /// Called first, on one node. Cleans up the rows that any node is allowed to change. Returns the holders,
-    /// which their home nodes then clean up in `on_each_node`.
+    /// Called first, on one node. Cleans up the rows that any node is allowed to change. Returns the accounts
+    /// and rooms that refer to `ended`, which their home nodes then clean up in `on_each_node`.
     fn begin(
         self: Arc<Self>,
         modules: Arc<Modules>,
@@ -677,7 +671,7 @@ pub trait AccountEndListener: fmt::Debug + Send + Sync {
     }
 
     /// Called on every node. Removes references to the `ended` accounts from this node's own state, and from
-    /// `holders`: the holders that any listener has found, and whose home node is this node.
+    /// `holders`: the accounts and rooms that any `begin` has returned, if this is their home node.
     fn on_each_node(
         self: Arc<Self>,
         router: Arc<dyn RouterHandle>,
@@ -752,9 +746,8 @@ pub trait OfflineClientHooks {
         Transit::default()
     }
 
-    /// Tells the extension that the client with this resource was online just now. For example, the
-    /// push extension pauses between notifications to an absent client, and this hook resets the
-    /// pause.
+    /// Tells the extension that the client with this resource was online just now. For example, the push
+    /// extension pauses between notifications to an absent client, and this hook resets the pause.
     ///
     /// The hook runs when the client:
     /// - fetches its offline messages (on the account's home node),
@@ -851,9 +844,8 @@ pub trait PresenceHooks {
         let _ = (router, stanza);
     }
 
-    /// Called when a contact on another server has been allowed to see the presence of an account
-    /// of this server, for example because its subscription was approved. Runs at the account's
-    /// home node.
+    /// Called when a contact on another server has been allowed to see the presence of an account of this
+    /// server, for example because its subscription was approved. Runs at the account's home node.
     fn remote_viewer_added(&self, account: &BareJid) {
         let _ = account;
     }
@@ -862,8 +854,7 @@ pub trait PresenceHooks {
     /// changed as a result.
     fn home_nodes_changed(&self) {}
 
-    /// Sends a PEP event to the interested clients of this cluster node. Called on every cluster
-    /// node.
+    /// Sends a PEP event to the interested clients of this cluster node. Called on every cluster node.
     ///
     /// `node` is the name of the PEP node, not a cluster node. `access` is the PEP node's access
     /// model. `is_home` is true if this cluster node is the home node of the publishing account.
@@ -900,7 +891,7 @@ pub trait PresenceHooks {
 pub struct Separation {
     /// The period, with a margin for the time that it took to notice the separation.
     pub period: Period,
-    /// This node's sessions that must catch up. They have their missed messages, and no contest is open.
+    /// This node's sessions that must catch up. They have their missed messages, and are in no contest.
     pub sessions: Vec<Arc<BoundSession>>,
     /// The sessions and occupants whose presence changed on any side of the split, by account or room.
     pub changed: BTreeMap<BareJid, BTreeSet<FullJid>>,

@@ -180,8 +180,7 @@ impl ExtensionHooks {
         });
     }
 
-    /// Reports to the extensions that a session of this node has been sent the presence of
-    /// `accounts`.
+    /// Reports to the extensions that a session of this node has been sent the presence of `accounts`.
     pub(super) fn report_visible_accounts(
         &self,
         session: &BoundSession,
@@ -234,7 +233,7 @@ impl ExtensionHooks {
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
         let members = self.modules.cluster.members();
-        // also sends to absent nodes: the envelope comes back, and is then kept for their sessions
+        // also sends to absent nodes: the envelope is returned, and its event is kept for their sessions
         let absent = self.router.adoption.absences.nodes().into_iter();
         let absent = absent.filter(|node| !members.contains(*node));
         for node in members.others().map(|member| member.node.id).chain(absent) {
@@ -269,7 +268,7 @@ impl ExtensionHooks {
     ) where
         I: Iterator<Item = Cow<'a, Stanza>>,
     {
-        // skips stored events of this server's rooms, which themselves wake subscribers without a session
+        // skips stored MUC/Sub events of this server's rooms: these rooms wake offline subscribers themselves
         let is_announced = |message: &Stanza| {
             matches!(place, WaitingPlace::OfflineStore)
                 && room_events::is_event(message)
@@ -369,9 +368,8 @@ impl ExtensionHooks {
     /// Tells this node's extensions that the client of `session` was online just now. Called both
     /// when the client resumes the session and when it loses its connection.
     ///
-    /// The push extension makes ever longer pauses between notifications to an absent client. This
-    /// call resets the pause: when the client is absent again, the first notification is sent at
-    /// once.
+    /// The push extension makes ever longer pauses between notifications to an absent client. This call
+    /// resets the pause: when the client is absent again, the first notification is sent at once.
     pub fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.router.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
@@ -379,9 +377,8 @@ impl ExtensionHooks {
         }
     }
 
-    /// Tells this node's extensions that a client of `account` is online. Called when the client
-    /// fetches its offline messages or resumes. `connected` is the client's session, which may be on any
-    /// node.
+    /// Tells this node's extensions that a client of `account` is online. Called when the client fetches its
+    /// offline messages or resumes. `connected` is the client's session, which may be on any node.
     pub(super) fn report_connected_session(&self, account: &BareJid, connected: SessionRef) {
         for hooks in self.router.local_router.offline_client_hooks() {
             let entries = self.modules.sessions.of(account.as_str());

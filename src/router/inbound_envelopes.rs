@@ -20,9 +20,8 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::route_context::RouteContext;
 
 impl Router {
-    /// Handles an envelope from another node. `ack_duty` is this node's duty to acknowledge the
-    /// envelope. The acknowledgement is sent once the recipient, another node or a store has taken
-    /// over the stanza.
+    /// Handles an envelope from another node. `ack_duty` is this node's duty to acknowledge the envelope. The
+    /// acknowledgement is sent once the recipient, another node or a store has taken over the stanza.
     pub fn receive_envelope(&self, from: NodeId, envelope: &Bytes, ack_duty: AckDuty) {
         let (header, stanza) = match EnvelopeHeader::unpack(envelope) {
             Ok(unpacked) => unpacked,
@@ -88,7 +87,8 @@ impl Router {
                 });
             }
             EnvelopeCommand::AccountQueue => {
-                // the child token hides the envelope, so the stanza is routed as if it had just entered here
+                // with a child token, routing does not see that the stanza came in an envelope, and treats it
+                // as if it had entered the cluster here
                 let context = RouteContext { token: context.token.child(), ..context };
                 self.reroute(stanza, context);
             }
@@ -184,8 +184,7 @@ impl Router {
         }
     }
 
-    /// Parses a stanza that another node has sent, and passes it to `then`. An invalid stanza is
-    /// dropped.
+    /// Parses a stanza that another node has sent, and passes it to `then`. An invalid stanza is dropped.
     pub fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => then(stanza),
@@ -301,7 +300,8 @@ impl Router {
                 context.token.forwarded();
             }
             EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
-            // the backup link learns of the failure because `retry_context` has dropped the envelope's token
+            // `retry_context` has dropped the envelope's token, which tells the sender of the session copies
+            // that they have not arrived
             EnvelopeCommand::SessionCopies => context.token.returned(),
             // the node that had adopted the sessions of `lost` is now lost too
             EnvelopeCommand::ForAdopted(lost) => {
@@ -320,8 +320,8 @@ impl Router {
             | EnvelopeCommand::ResendPresence
             | EnvelopeCommand::FetchOffline(_)
             | EnvelopeCommand::EndSessions(_) => context.token.returned(),
-            // the sessions that would get the PEP event were lost with the node; the account has
-            // another home node by now, which asks contacts on other servers itself
+            // the sessions that would get the PEP event were lost with the node; the account's new home node
+            // asks contacts on other servers for their presence itself
             EnvelopeCommand::PepEvent { .. } | EnvelopeCommand::RemotePepClient => {
                 context.token.returned()
             }

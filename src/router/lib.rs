@@ -1,9 +1,8 @@
 //! Routing of stanzas: decides by the recipient's domain and account what happens to each.
 //!
-//! The node on which a stanza enters the cluster sends it to the nodes of the recipient's sessions.
-//! If no session can take the stanza, the home node of the recipient's account stores it or answers
-//! it. The home node makes all changes of an account. Stanzas for other domains go to a
-//! [`DomainService`].
+//! The node on which a stanza enters the cluster sends it to the nodes of the recipient's sessions. If no
+//! session can take the stanza, the home node of the recipient's account stores it or answers it. The home
+//! node makes all changes of an account. Stanzas for other domains go to a [`DomainService`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests use the real host"))]
 
@@ -180,7 +179,7 @@ impl RoutePlan<'_> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnfinishedWork {
     /// Total number of accounts with queued jobs or waiting stanzas, pairs of addresses with waiting stanzas,
-    /// messages that wait to be archived, and pending corrections of presence.
+    /// messages that wait to be archived, and tasks that wait to correct outdated presence.
     pub accounts: usize,
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.

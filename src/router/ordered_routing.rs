@@ -19,7 +19,7 @@ use crate::{Router, RouterRef};
 /// The function that continues to route a stanza once the stanza need not wait for earlier ones.
 pub(super) type NextStep = fn(&Router, Stanza, RouteContext);
 
-/// A stanza that waits for earlier ones of its pair.
+/// A stanza that waits for earlier ones with the same sender and recipient.
 #[derive(Debug)]
 struct WaitingStanza {
     stanza: Stanza,
@@ -82,7 +82,7 @@ impl OrderedRouting {
         }
     }
 
-    /// Sends a client's subscription stanza to the sender's home node, after the earlier stanzas of its pair.
+    /// Sends a client's subscription stanza to its home node, after earlier stanzas to the same recipient.
     pub(super) fn send_subscription_in_order(&self, stanza: Stanza, context: RouteContext) {
         let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
         let begun = match self.pairs.has_detour(pair) {
@@ -131,19 +131,19 @@ impl OrderedRouting {
         self.pairs.begin(self.own_requests_of(stanza), Way::AccountQueues).ok()
     }
 
-    /// Returns the pair that orders the requests from the sender of `stanza` to the sender's own account.
+    /// Returns the key that keeps the requests of the sender of `stanza` to its own account in order.
     pub(super) fn own_requests_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), "")
     }
 
-    /// Whether `stanza` must go through the recipient's home node (a *detour*), because an earlier stanza of
-    /// its pair may still be on that way.
+    /// Whether `stanza` must go through the recipient's home node, because an earlier stanza with the same
+    /// sender and recipient may still be on that way.
     pub fn must_follow_detour(&self, stanza: &Stanza) -> bool {
         self.pairs.has_detour(self.pair_of(stanza))
     }
 
-    /// Makes later stanzas of the same pair follow `stanza` through the recipient's home node, until the
-    /// returned token ends. The caller uses that token in place of `token`.
+    /// Makes later stanzas between the same addresses follow `stanza` through the recipient's home node,
+    /// until the returned token ends. The caller uses that token in place of `token`.
     pub fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
         token.with_transit(Transit::of(self.pairs.begin_detour(self.pair_of(stanza))))
     }

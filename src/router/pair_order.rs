@@ -22,18 +22,18 @@ use dashmap::DashMap;
 use jabiru_host::hash::DefaultHashBuilder;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 
-/// Maximum wait for the earlier stanzas of a pair, after which a stanza is sent anyway. An acknowledgement or
-/// the loss of a node normally ends the wait, so this limit is reached only if a node hangs but still counts
-/// as a member. A barrier has the same limit.
+/// Maximum wait for the earlier stanzas between two addresses, after which a stanza is sent anyway. An
+/// acknowledgement or the loss of a node normally ends the wait, so this limit is reached only if a node
+/// hangs but still counts as a member. A barrier has the same limit.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum size of the waiting stanzas of one pair. Further ones are refused. This unmeasured default is more
-/// than a client can send in the time that it takes to store a subscription.
+/// Maximum size of the waiting stanzas between two addresses. Further ones are refused. This unmeasured
+/// default is more than a client can send in the time that it takes to store a subscription.
 const PAIR_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum size of the waiting stanzas of all pairs. Above it, the existing queues take no more stanzas. A
-/// pair without a queue then sends without waiting, so that other senders cannot cause its stanzas to be
-/// refused. This is an unmeasured default.
+/// Maximum size of all waiting stanzas. Above it, the existing queues take no more stanzas. A stanza whose
+/// sender and recipient have no queue is then sent without waiting, so that other senders cannot cause it to
+/// be refused. This is an unmeasured default.
 const NODE_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes that are added to the size of each waiting stanza: an estimate of its entry in the queue.
@@ -47,11 +47,11 @@ pub(crate) struct Pair(u64);
 /// How a stanza travels from the node where it entered to its recipient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Straight to the nodes of the recipient's sessions.
+    /// Through the recipient's home node, which passes it on at once. Messages for an archive go this way.
     Straight,
     /// By the recipient's home node, which passes it on at once: a message for an archive.
     HomeNode,
-    /// By the account queues of home nodes, where it waits for disks: a subscription stanza.
+    /// Through the account queues of home nodes, where it waits for disks. Subscription stanzas go this way.
     AccountQueues,
 }
 
@@ -59,14 +59,14 @@ pub(crate) enum Way {
 /// until the guard is dropped.
 pub(crate) type WayGuard = FlowGuard<Pair, Way>;
 
-/// Marks a stanza as on a detour, which is the way through its recipient's home node. Keep the guard at least
-/// until the sessions or the offline store have the stanza. Keeping it longer delays no stanza.
+/// Marks a stanza as on its way through its recipient's home node. Keep the guard at least until the sessions
+/// or the offline store have the stanza. Keeping it longer delays no stanza.
 pub(crate) type DetourGuard = FlowGuard<Pair, ()>;
 
 /// Why a stanza cannot be sent at once. The caller passes it to [`PairOrder::enqueue`].
 pub(crate) type PairWaiter = FlowWaiter<Pair, Way>;
 
-/// Keeps the stanzas that enter at this node in order, for each pair. `T` is a waiting stanza.
+/// Keeps the stanzas that enter at this node in order, per sender and recipient. `T` is a waiting stanza.
 #[derive(Debug)]
 pub(crate) struct PairOrder<T> {
     hasher: DefaultHashBuilder,
@@ -124,8 +124,8 @@ impl<T> PairOrder<T> {
         Pair(self.hasher.hash_one((from, to)))
     }
 
-    /// Whether the pair has no stanza waiting or in transit, so that a stanza can be sent at once on any way.
-    /// That stanza can skip [`Self::begin`] if later ones need not wait for it.
+    /// Whether no stanza between these two addresses waits or is in transit, so that one can be sent at once
+    /// on any way. That stanza can skip [`Self::begin`] if later ones need not wait for it.
     pub(crate) fn is_free(&self, pair: Pair) -> bool {
         self.ways.is_idle(&pair)
     }
@@ -135,23 +135,23 @@ impl<T> PairOrder<T> {
         self.ways.begin(&pair, way)
     }
 
-    /// Registers a stanza that must wait even if no other way is in use.
+    /// Registers a stanza that must wait even if no earlier stanza between its addresses takes another way.
     pub(crate) fn begin_waiting(&self, pair: Pair, way: Way) -> PairWaiter {
         self.ways.waiter(&pair, way)
     }
 
-    /// Registers a stanza that is sent by the recipient's home node.
+    /// Registers a stanza that goes through the recipient's home node.
     pub(crate) fn begin_detour(&self, pair: Pair) -> DetourGuard {
         self.detours.follow(&pair, ()).1
     }
 
-    /// Whether a stanza of the pair may still be on its way by the recipient's home node. A stanza
-    /// that would go straight must then follow it, with a [`DetourGuard`] of its own.
+    /// Whether a stanza between these addresses may still be on its way through the recipient's home node. A
+    /// stanza that would go straight must then follow it, with a [`DetourGuard`] of its own.
     pub(crate) fn has_detour(&self, pair: Pair) -> bool {
         !self.detours.is_idle(&pair)
     }
 
-    /// Appends a stanza of size `bytes` to the queue of its pair.
+    /// Appends a stanza of size `bytes` to the queue for its sender and recipient.
     pub(crate) fn enqueue(
         &self,
         waiter: PairWaiter,
@@ -182,9 +182,9 @@ impl<T> PairOrder<T> {
     /// Passes the waiting stanzas of a pair to `send`, each when it cannot overtake an earlier one,
     /// and returns when none is left.
     ///
-    /// A subscription stanza cannot follow earlier stanzas on a detour, because it goes to its sender's home
-    /// node first. It waits for `reach_home_node` instead, which must return when the recipient's home node
-    /// has all that this node has sent to it.
+    /// A subscription stanza cannot follow earlier stanzas through the recipient's home node, because it goes
+    /// to its sender's home node first. It waits for `reach_home_node` instead, which must return when the
+    /// recipient's home node has all that this node has sent to it.
     pub(crate) async fn drain<F: Future<Output = ()>>(
         &self,
         pair: Pair,

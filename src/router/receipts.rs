@@ -40,7 +40,7 @@ enum Receipt {
     Refused { envelope: u64, refusal: Refusal, answer: Option<Bytes> },
     /// The envelope will be acknowledged although its message still waits for the store.
     Kept { envelope: u64, ticket: u64 },
-    /// The wait that `Kept` has announced with this ticket is over.
+    /// The message that `Kept` has reported with this ticket is now stored, or refused.
     Ended { ticket: u64, refusal: Option<Refusal> },
     /// The backup nodes of the recipient's sessions have the message. If this receipt is lost, the message's
     /// sender waits for the envelope's acknowledgement instead.
@@ -73,8 +73,8 @@ impl Refusal {
 pub struct Receipts {
     router: RouterRef,
     modules: Arc<Modules>,
-    /// The messages that wait for the store on other nodes, by ticket. The queues of those nodes bound the
-    /// size of this map.
+    /// The messages whose envelopes other nodes have acknowledged before storing them, by the ticket in
+    /// `Receipt::Kept`. The queues of those nodes bound the size of this map.
     kept: DashMap<u64, oneshot::Sender<Option<Refusal>>>,
 }
 

@@ -41,8 +41,8 @@ pub(crate) fn dedup_id(session: &BoundSession, stanza: &Stanza) -> Option<DedupI
     is_set.then(counted).flatten()
 }
 
-/// The deduplication id of a stanza that `change` sends. `None` unless that is a subscription stanza for
-/// an account of this server.
+/// The deduplication id of a stanza that the roster change `change` causes. `None` unless it is a
+/// subscription stanza for an account of this server.
 pub(crate) fn id_of_effect(
     modules: &Modules,
     change: ChangeId,
@@ -74,7 +74,8 @@ pub(crate) fn scope<F: Future>(
     CURRENT.scope(request, handler)
 }
 
-/// A random number for naming what a request creates. A repetition gets the same one.
+/// A random number from which a request derives the name of what it creates, such as a pubsub item. A
+/// repeated request gets the same number.
 pub fn seed(dedup_id: Option<DedupId>) -> u128 {
     let Some(bits) = dedup_id.map(DedupId::bits) else { return rand::random() };
     let half = |bits: u64| u128::from(stable_hash(&bits.to_le_bytes()));
@@ -100,8 +101,8 @@ pub fn is_repeated() -> bool {
     CURRENT.try_with(|request| request.is_repeated).unwrap_or(false)
 }
 
-/// Whether another node has forwarded the request that the calling job handles. If the request changes
-/// published data, that node sends it again should this node be lost before the resulting events are safe.
+/// Whether another node has forwarded the request that the calling job handles. That node repeats a request
+/// that changes published data, if this node is lost before the events about the change are safe.
 pub fn is_forwarded() -> bool {
     CURRENT.try_with(|request| request.is_forwarded).unwrap_or(false)
 }

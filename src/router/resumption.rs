@@ -91,8 +91,8 @@ const IS_HANDING_OVER: Service<SessionRef, bool> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Maximum length of each of the two queues in which a former session collects late stanzas for its
-/// successor. Late stanzas are those that arrive after the former session has ended.
+/// Maximum length of each of the two queues in which a predecessor collects, for its successor, the stanzas
+/// that arrive after the predecessor has ended.
 ///
 /// This is an unmeasured default. If a queue is full, further stanzas are routed again as after a
 /// failed delivery, so they may reach the client out of order.
@@ -116,18 +116,17 @@ struct FormerSession {
     from_predecessor: LateStanzas,
     /// Stanzas that have arrived since this session ended, except those that belong in `from_predecessor`.
     late: LateStanzas,
-    /// Whether all nodes send to the successor. This session then gets no more broadcasts: the successor
-    /// would get a forwarded one twice, and perhaps after a later one.
+    /// Whether all nodes send to the successor. This session then gets no more presence broadcasts: the
+    /// successor would get a forwarded one twice, and perhaps after a later one.
     is_bypassed: bool,
 }
 
-/// A queue of stanzas that reach a former session during the handover. They are forwarded to the
-/// successor after all earlier stanzas. The queue then becomes `None`, and new stanzas are
-/// forwarded immediately.
+/// A queue of stanzas that reach a predecessor during the handover. They are forwarded to the successor after
+/// all earlier stanzas. The queue then becomes `None`, and new stanzas are forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Adds a late stanza to the copy of a former session, unless the sending node still keeps the stanza. A node
-/// that sends one envelope to many sessions, as for a room, does not keep it but relies on their copies.
+/// Adds a stanza that arrives during a handover to the predecessor's copy, unless the sending node still
+/// keeps it. A node that sends one envelope to many sessions, as for a room, relies on their copies instead.
 fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
     if !item.token.needs_ack()
         && let Some(mirror) = session.mirror()
@@ -136,7 +135,7 @@ fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, par
     }
 }
 
-/// A guard that marks a successor as announced. It is dropped when all domain services know the successor.
+/// A guard that is dropped when all domain services know a successor. That ends `wait_for_announcement`.
 #[derive(Debug)]
 struct Announcement(Arc<BoundSession>);
 
@@ -147,12 +146,12 @@ impl Drop for Announcement {
 }
 
 /// How long the predecessor's node waits for the successor's row before it asks the successor's node. Also
-/// how long a former session is remembered after the handover, in case a thread was just sending it a stanza.
+/// how long a predecessor is remembered after the handover, in case a thread was just sending it a stanza.
 /// This is an unmeasured default.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long a successor holds back new stanzas before it asks whether the handover still goes on. Also the
-/// upper bound of [`Resumption::wait_until_settled`], which a node that asks for a stream must allow for.
+/// upper bound of [`Resumption::wait_until_settled`], so a request to hand a stream over can take this long.
 pub const SETTLE_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
 /// Maximum time for which an adopted session holds back new stanzas. Without a client, it waits until all
@@ -167,7 +166,7 @@ pub fn hold_behind_gap(session: &Arc<BoundSession>) {
     if session.stream.awaited_round().is_none() {
         let now = Instant::now();
         session.holds().hold_for_round(now);
-        // an adopted session need not wait for its merge, which takes over its queue
+        // an adopted session need not wait for the merge, in which another session takes over its queue
         let is_adopted = session.stream.is_being_adopted();
         let held = Arc::clone(session);
         spawn(async move {
@@ -186,11 +185,10 @@ pub fn hold_behind_gap(session: &Arc<BoundSession>) {
 pub struct Resumption {
     router: RouterRef,
     modules: Arc<Modules>,
-    /// Tracks stanzas whose sessions are chosen but that are not queued yet. They might go to a former
-    /// session.
+    /// Tracks stanzas that are planned but not queued yet. They might go to a session that is being replaced.
     pub(crate) choices: RouteChoices,
     former_sessions: DashMap<SessionNumber, FormerSession>,
-    /// The successors of the former sessions whose handover has not ended.
+    /// For each predecessor on this node whose handover has not ended, its successor.
     unfinished: watch::Sender<HashMap<SessionNumber, SessionRef>>,
 }
 
@@ -241,7 +239,7 @@ impl Resumption {
     }
 
     /// For a `session` that is ending, returns the session on a silent node that might still serve its
-    /// client: the successor, or a session adopted from the copy. The latter's number is unknown, so it is 0.
+    /// client: the successor, or a session adopted from the copy. The latter is returned with the number 0.
     pub fn silent_successor(&self, session: &BoundSession) -> Option<SessionRef> {
         let successor = self.unfinished.borrow().get(&session.number).copied();
         let to = successor.or_else(|| {
@@ -318,7 +316,7 @@ impl Resumption {
         send();
     }
 
-    /// Returns the former session `number`, if a successor has recently replaced it.
+    /// Returns the session `number` of this node, if a successor has recently replaced it.
     pub fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }
@@ -328,8 +326,8 @@ impl Resumption {
         self.former_sessions.get(&number).map(|former| former.successor)
     }
 
-    /// The account's sessions on this node, the latest of each full JID. Includes the former sessions to
-    /// which other nodes may still send broadcasts.
+    /// The account's sessions on this node, the latest of each full JID. Includes replaced sessions to which
+    /// other nodes may still send presence broadcasts.
     pub fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
         let table = &self.modules.cluster.tables().sessions;
         let mut numbers = table.numbers_of(self.router.me(), account);
@@ -352,11 +350,11 @@ impl Resumption {
         self.modules.sessions.local(number).or_else(|| self.former_session(number))
     }
 
-    /// Forwards a stanza that has arrived for the former session `number` to its successor. The
-    /// stanza is queued if earlier stanzas have yet to be forwarded.
+    /// Forwards a stanza that has arrived for the predecessor `number` to its successor. The stanza is queued
+    /// if earlier stanzas have yet to be forwarded.
     ///
     /// # Errors
-    /// Returns the stanza if `number` is not a former session, if the queue is full, or if the client
+    /// Returns the stanza if `number` is not a replaced session, if the queue is full, or if the client
     /// has no session any more.
     pub fn forward_to_successor(
         &self,
@@ -412,9 +410,9 @@ impl Resumption {
         Ok(())
     }
 
-    /// Forwards stanzas that arrived late for the former session `number` to its successor.
-    /// `select_queue` chooses the field of `FormerSession` that holds them. Afterwards, new stanzas
-    /// for that queue are forwarded immediately.
+    /// Forwards stanzas that arrived late for the predecessor `number` to its successor. `select_queue`
+    /// chooses the field of `FormerSession` that holds them. Afterwards, new stanzas for that queue are
+    /// forwarded immediately.
     fn forward_late_stanzas(
         &self,
         number: SessionNumber,
@@ -438,8 +436,8 @@ impl Resumption {
 
     fn send_to_successor(&self, items: Vec<OutboxItem<DeliveryToken>>, to: SessionRef) {
         for OutboxItem { bytes, token, .. } in items {
-            // A fetch of offline messages must not keep waiting for this message: it would hold up the
-            // fetches of later sessions on this node.
+            // The fetch of offline messages that has queued this message must not keep waiting for it to be
+            // written: that would hold up the fetches of later sessions on this node.
             token.note_written();
             let dedup_id = token.dedup_id();
             if to.owner == self.router.me() {
@@ -493,8 +491,9 @@ impl Resumption {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let mut dedup_id = token.dedup_id();
         if let Some(id) = content_id(&stanza) {
-            // A stanza whose deduplication id is its content id comes from a lost node's copy, and might have
-            // been forwarded before. It is kept only if it fills a gap and the session has not seen it.
+            // Only an IQ or subscription stanza from a lost node's copy has a deduplication id made from its
+            // content. It might have been forwarded before, so it is kept only if the session is receiving
+            // the stanzas that a broken handover had left out, and has not seen it.
             if dedup_id == Some(id) {
                 let is_lacking = session.stream.inherited_part() == Some(InheritedPart::Gap);
                 if !is_lacking || session.dedup_window().contains(id) {
@@ -508,10 +507,10 @@ impl Resumption {
         }
         let mut sender = DeliveryToken::default();
         if matches!(token.duty(), Some(Duty::Ack(duty, _)) if duty.from() != self.router.me()) {
-            // Acknowledges the envelope as soon as the session's copy has the stanza if the client sleeps
-            // (the sending node must not wait for it), if the stanza is no message (it has no id, so must not
-            // be repeated), or if open envelopes are about to block all acknowledgements, even a backup
-            // node's.
+            // Acknowledges the envelope as soon as the session's copy has the stanza, in three cases. The
+            // client sleeps, so the sending node must not wait for it. The stanza is not a message, so it has
+            // no deduplication id and must not be sent again. Or so many envelopes are unacknowledged that
+            // they would soon block all acknowledgements, even a backup node's.
             if session.is_asleep()
                 || !StanzaClass::of(&stanza).is_message()
                 || self.router.offline.has_too_many_pending_acks()
@@ -544,7 +543,7 @@ impl Resumption {
         let (this, session) = (Arc::clone(&self.router.resumption), Arc::clone(session));
         let last = session.sent_presence().last.clone();
         if let Some(last) = last {
-            // `false`: the client got the last PEP items in its previous session
+            // `was_available` is `false`; the client has got the last PEP items in its previous session
             self.router.hooks.report_sent_presence(&session, &last, false);
         }
         let hold = GapHold::new(Arc::clone(&session));
@@ -596,7 +595,7 @@ impl Resumption {
     }
 
     /// Makes the stream wait for a merge with its session from the lost `node`. Only the latest session of a
-    /// stream is merged, so a former session passes the demand on to its successor.
+    /// stream is merged, so a session that has been replaced asks its successor to wait.
     async fn demand_merge(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
         if let Some(to) = self.successor_of(session.number) {
             let request = (to.number, node, time);
@@ -618,9 +617,9 @@ impl Resumption {
         true
     }
 
-    /// Waits until a session without a connection has finished fetching and catching up, because a handover
-    /// would not keep those messages in order, unlike the stanzas from the session's own predecessor. Returns
-    /// `false` if, after [`SETTLE_TIME_MAX`], new messages would still overtake the missing ones.
+    /// Waits until a session without a connection has its offline messages and has caught up, because a
+    /// handover keeps only the stanzas from the session's own predecessor in order, not these messages.
+    /// Returns `false` if, after [`SETTLE_TIME_MAX`], new messages would still overtake the missing ones.
     pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
@@ -654,7 +653,7 @@ impl Resumption {
         tokio::select! {
             biased;
             result = timeout(time_max, step) => result.is_ok(),
-            // a node that is not a member yet can resume sessions too, so it does not count as lost
+            // a node that is not a member yet can resume sessions too, so only a member can count as lost
             _ = members.wait_for(|members| !members.contains(node)),
                 if self.modules.cluster.members().contains(node) => false,
         }
@@ -739,8 +738,8 @@ impl Resumption {
             if !self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await
                 && cluster.members().contains(to.owner)
             {
-                // The answer comes when the successor's row is published, or the successor is given up. While
-                // its node is unreachable, that node may still be waiting for permission to publish the row.
+                // The answer comes when the successor's row is published, or the resumption has failed. While
+                // the successor's node is unreachable, it may still await permission to publish the row.
                 while cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await
                     == Err(CallError::Unreachable)
                     && cluster.members().contains(to.owner)
@@ -754,7 +753,7 @@ impl Resumption {
         if !cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
         }
-        // a client that is still disconnected is not reported as online, so its pending push is still sent
+        // a client that is still disconnected is not reported as online, so its push notification stays due
         if sessions.successor_of(session).is_none_or(|row| row.flags & DISCONNECTED == 0) {
             self.router.hooks.report_connected_client(session);
         } else {
@@ -793,7 +792,7 @@ impl Resumption {
         true
     }
 
-    /// Forwards what a former session has held back, when all stanzas of its own predecessor have
+    /// Forwards what the replaced `session` has held back, when all stanzas of its own predecessor have
     /// arrived. `behind` is what it has held back since the handover began.
     async fn forward_held_stanzas(
         &self,
@@ -809,7 +808,7 @@ impl Resumption {
         self.forward_late_stanzas(session.number, |former| &mut former.late);
     }
 
-    /// Waits until no node sends stanzas to a former session any more, and all that were sent have arrived.
+    /// Waits until no node sends stanzas to the replaced `session` any more, and all that were sent are here.
     async fn wait_for_senders(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         let may_be_in_rooms = !session.sent_presence().directed_to.is_empty();
@@ -828,9 +827,9 @@ impl Resumption {
         }
     }
 
-    /// Removes the row of a former session once the successor and its copy have all forwarded stanzas. If the
-    /// successor is lost, waits until its adoption has them. The row stays that long so that, if this node is
-    /// lost first, its backup node adopts the former session's copy, which has the remaining stanzas.
+    /// Removes a predecessor's row once the successor and its copy have all the forwarded stanzas. If the
+    /// successor is lost, waits until the adopted session has them. The row stays that long so that, if this
+    /// node is lost first, its backup node adopts the predecessor's copy, which has the remaining stanzas.
     async fn remove_former_row(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         cluster.barrier_with(to.owner).await;
@@ -838,7 +837,7 @@ impl Resumption {
         if to.owner != self.router.me() && session.mirror().is_some_and(|it| it.copy(has_stanzas)) {
             let answer = cluster.call(AWAIT_COPY, to.owner, &to.number).await;
             if answer.is_err() {
-                // the successor's node is lost: only this node has the returned envelopes until the adoption
+                // the successor's node is lost: until the adoption, only this node has the forwarded stanzas
                 self.router.adoption.wait_until_known(to.owner).await;
                 cluster.barrier().await;
             }

@@ -59,10 +59,10 @@ const ERASE: Service<(Vec<Erasure>, Telling), Result<(), ChangeError>> =
         .repeatable()
         .since(Protocol::V6);
 
-/// When a node is told of erasures. Part of the protocol between nodes.
+/// Whether a node learns of erasures at once or afterwards. Part of the protocol between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Telling {
-    /// As they are raised.
+    /// When the texts are deleted.
     AtOnce,
     /// When the node has become a member. By then it might have messages that are newer than the erasures.
     Late,
@@ -72,9 +72,9 @@ enum Telling {
 pub type ErasureFuture<'a, T = ()> =
     Pin<Box<dyn Future<Output = Result<T, ChangeError>> + Send + 'a>>;
 
-/// A part of the server that keeps texts of messages. After an error, a caller may raise the same erasure
-/// again, so repeating a hook must be harmless. The caller may be in the queue of the account or room, so
-/// no hook may wait for a job of that queue.
+/// A part of the server that keeps texts of messages. After an error, a caller might announce the same
+/// erasure again, so repeating a hook must be harmless. The caller may be in the queue of the account or
+/// room, so no hook may wait for a job of that queue.
 pub trait ErasureListener: Send + Sync {
     /// Deletes what is stored for the owner of `erasure`, at the owner's home node. If the scope is an
     /// [archive](Scope::Archive), returns the number of deleted messages.
@@ -83,25 +83,25 @@ pub trait ErasureListener: Send + Sync {
         Box::pin(ready(Ok(0)))
     }
 
-    /// Returns the accounts whose mailboxes might have erased messages of a room ([`Erasure::readers`]).
+    /// Returns the accounts whose mailboxes might hold a room's deleted messages ([`Erasure::readers`]).
     fn readers<'a>(&'a self, erasure: &'a Erasure) -> ErasureFuture<'a, Vec<BareJid>> {
         let _ = erasure;
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Deletes the copies that this node has.
+    /// Deletes this node's copies of the texts that `erasures` select.
     fn on_each_node<'a>(&'a self, erasures: &'a Arc<ErasureSet>) -> ErasureFuture<'a> {
         let _ = erasures;
         Box::pin(ready(Ok(())))
     }
 }
 
-/// Brings erasures to the listeners of all nodes.
+/// Announces deleted texts to the listeners on all nodes, so that they delete their copies.
 pub struct Erasures {
     router: RouterRef,
     listeners: RwLock<Vec<Arc<dyn ErasureListener>>>,
     recent: Mutex<RecentErasures>,
-    /// Number of requests with `Telling::Late` whose listeners have not finished.
+    /// Number of requests with missed erasures (`Telling::Late`) that this node is still carrying out.
     late_count: watch::Sender<usize>,
 }
 
@@ -133,8 +133,8 @@ impl Erasures {
         if erasures.is_empty() {
             return;
         }
-        // A late erasure is applied to mailboxes only if it is for a single message. A wider one could delete
-        // too much: if a room has no archive, nothing shows which of its messages are newer than the erasure.
+        // The joining node applies an erasure to mailboxes only if it is for a single message. A wider one
+        // could delete too much: if a room has no archive, nothing shows which of its messages are newer.
         for erasure in erasures.iter_mut().filter(|it| !matches!(it.scope, Scope::Message(_))) {
             erasure.readers.clear();
         }
@@ -194,7 +194,7 @@ impl Erasures {
         while !erasures.is_empty() {
             let has_lost_node = self.tell_nodes(&erasures).await;
             // If a node was lost, repeats the erasures that affect mailboxes, because its mailboxes now have
-            // other home nodes. Its sessions, wake-ups and outboxes are checked against the recent erasures.
+            // other home nodes. Nodes that take over its other texts check them against the recent erasures.
             erasures.retain(|erasure| has_lost_node == Ok(true) && !erasure.readers.is_empty());
             result = result.and(has_lost_node.map(drop));
         }
@@ -224,7 +224,7 @@ impl Erasures {
         result.map(|()| has_lost_node)
     }
 
-    /// Raises an erasure, and only logs a failure. For a deletion that can no longer be refused or repeated.
+    /// Like `raise`, but only logs a failure. For a deletion that can no longer be refused or repeated.
     pub async fn raise_or_warn(&self, erasure: Erasure) {
         let owner = erasure.owner.clone();
         if let Err(error) = self.raise_all(vec![erasure]).await {
@@ -232,7 +232,7 @@ impl Erasures {
         }
     }
 
-    /// Raises an erasure in the background, and keeps `receipt` until that is done.
+    /// Carries out an erasure on all nodes in the background, and keeps `receipt` until that is done.
     pub fn raise_later(self: &Arc<Self>, erasure: Erasure, receipt: Transit) {
         let (this, owner) = (Arc::clone(self), erasure.owner.clone());
         let queue = format!("erasures {owner}");

@@ -19,16 +19,17 @@ use tokio::time::sleep_until;
 use super::{ErasureFuture, ErasureListener, ErasureSet, Erasures, TextCopy};
 use crate::{Router, RouterRef};
 
-/// The pause between two searches of all sessions, as a multiple of the last search's duration. It limits the
-/// load, because any occupant of a room can cause a search. Erasures that arrive meanwhile share a search.
+/// The pause between two searches of all sessions for erased texts, as a multiple of the last search's
+/// duration. It limits the load, because any occupant of a room can cause a search. Erasures that arrive
+/// meanwhile share a search.
 const PAUSE_FACTOR: u32 = 4;
 
-/// Upper limit of that pause, so that the node that has raised an erasure gets its answer in time.
+/// The longest pause between two searches, so that the node that asks for an erasure is answered in time.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct SessionQueues {
     router: RouterRef,
-    /// The erasures of rooms that wait for the next search. Any session may have had a room's messages.
+    /// The erasures of rooms that wait for the next search of all queues, as any may have a room's messages.
     waiting: Mutex<ErasureSet>,
     /// Locked during a search. The value is the earliest time for the next search.
     turn: tokio::sync::Mutex<Instant>,
@@ -109,7 +110,7 @@ fn erase(router: &Router, session: &BoundSession, erasures: &ErasureSet) {
     };
     let copies = Vec::from_iter(messages.iter().map(describe));
     let selected = erasures.select(&copies).into_iter().zip(&copies);
-    // keeps messages without text, such as retractions: the device might already show the erased text
+    // a message without text stays: it may be a retraction that the device needs to remove the erased text
     let selected =
         selected.map(|(is_selected, copy)| is_selected && copy.iter().any(TextCopy::has_text));
     let erased = messages.iter().zip(selected).filter(|(_, is_selected)| *is_selected);

@@ -1,4 +1,4 @@
-//! Remembers recent erasures, to apply them to copies that were in transit when the erasure arrived.
+//! Remembers recent erasures, to apply them to texts that were in transit when the erasure arrived.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentErasures {
-    /// Shared, so that a reader can check copies against a snapshot without holding the lock.
+    /// Shared, so that a listener can check its texts against a snapshot without holding the lock.
     all: Arc<ErasureSet>,
     /// The parts of `all`, the oldest first.
     parts: VecDeque<Hearing>,
@@ -47,8 +47,8 @@ impl RecentErasures {
         (!self.parts.is_empty()).then(|| Arc::clone(&self.all))
     }
 
-    /// The erasures to pass on to a node that may have missed them: those that this node heard when they were
-    /// raised. If it passed on the others too, nodes that come and go would exchange them for ever.
+    /// The erasures to pass on to a node that may have missed them: those that reached this node at once. If
+    /// it passed on the ones that it got late, nodes that come and go would exchange them for ever.
     pub(super) fn first_hand(&mut self) -> Vec<Erasure> {
         self.forget_old();
         let parts = self.parts.iter().filter(|part| part.is_first_hand);

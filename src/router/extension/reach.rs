@@ -36,12 +36,12 @@ pub enum Way<'a> {
     FromAccount(&'a Stanza),
     /// Another server or a component sends a stanza.
     FromOutside(&'a Stanza),
-    /// An API client makes a room send a message to an address outside the domains of the client's token.
+    /// An API client makes a room send a message to an address outside the domains of the API token.
     FromApplication {
         /// The room's message.
         stanza: &'a Stanza,
-        /// The domain to which the room belongs. It counts as the sender, since a token can make any
-        /// number of rooms.
+        /// The domain to which the room belongs. It counts as the sender, because one API token can create
+        /// any number of rooms.
         domain: &'a Jid,
     },
     /// A stanza arrives for an account, and goes to its sessions, their carbon copies, its archive or its

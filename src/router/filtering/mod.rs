@@ -44,14 +44,14 @@ struct WaitingStanza {
     decision: Option<Decision>,
 }
 
-/// The waiting stanzas of one sender. Exists only while stanzas wait, and has its own task.
+/// The stanzas of one sender that wait for the filter. Exists only while stanzas wait, and has its own task.
 struct SenderWait {
     /// The channel is unbounded, but `bytes` is checked against a limit.
     inbox: mpsc::UnboundedSender<WaitingStanza>,
     bytes: usize,
 }
 
-/// The waiting senders of one domain. Exists only while there are any.
+/// The senders of one domain whose stanzas wait for the filter. Exists only while there are any.
 struct DomainWait {
     senders: HashMap<Box<str>, SenderWait>,
     bytes: usize,
@@ -133,7 +133,7 @@ impl Filtering {
         }
     }
 
-    /// The number of senders whose stanzas wait.
+    /// The number of senders at other servers and components whose stanzas wait for the filter.
     pub(crate) fn waiting_count(&self) -> usize {
         self.waits.lock().domains.values().map(|domain| domain.senders.len()).sum()
     }
@@ -176,7 +176,7 @@ impl Filtering {
         None
     }
 
-    /// Passes on one sender's stanzas as they are decided. Ends when `release` finds none left.
+    /// Passes on one sender's stanzas as the filter decides about them. Ends when none is left (`release`).
     async fn serve_sender(
         self: Arc<Self>,
         from: Jid,

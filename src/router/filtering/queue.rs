@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 
 use crate::filtering::decision::{Decision, Verdict};
 
-/// How many decisions run in parallel for one sender, so that the filter's delay does not add up over a
-/// burst. A further decision, and its time limit, begins when one of these ends. Unmeasured default.
+/// How many of the filter's decisions run in parallel for one sender, so that its delay does not add up over
+/// a burst. A further decision, and its time limit, begins when one of these ends. Unmeasured default.
 const PARALLEL_MAX: usize = 8;
 
 /// Only this many items at the front of a queue have their decisions started or polled.
@@ -55,7 +55,7 @@ impl<T> DecisionQueue<T> {
         self.entries.push_back(Entry { item, bytes, decision, verdict: Verdict::Allow });
     }
 
-    /// Drives the decisions. Ready when [`Self::pop`] has an item.
+    /// Polls the filter's pending decisions. Ready when [`Self::pop`] has an item.
     pub fn poll_decided(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut open_count = 0;
         for entry in self.entries.iter_mut().take(SEARCHED_MAX) {

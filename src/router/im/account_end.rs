@@ -79,7 +79,7 @@ impl ContactsListener {
             let stanza = presence::empty_presence(kind, from, Some(to));
             let effects = subscriptions::receive_request(modules, &self.0, &stanza, false).await;
             let mut effects = effects.map_err(failed)?;
-            // the account's clients get no presence from a contact that it has blocked
+            // the account's clients get no presence from a contact that the account has blocked
             effects.retain(|effect| match effect {
                 Effect::Write(_, stanza) if matches!(stanza.kind, Kind::Presence(_)) => {
                     modules.may_pass(stanza)

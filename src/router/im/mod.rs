@@ -1,6 +1,5 @@
-//! Rosters, subscriptions and presence (RFC 6121). This module returns effects, which the router
-//! carries out. `accounts/subscription` defines how a request changes the state of a
-//! subscription.
+//! Rosters, subscriptions and presence (RFC 6121). This module returns effects, which the router carries out.
+//! `accounts/subscription` defines how a request changes the state of a subscription.
 
 pub mod account_end;
 pub mod config;

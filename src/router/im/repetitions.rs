@@ -14,7 +14,7 @@ use crate::extension::Modules;
 use crate::request_identity::current_id;
 
 /// Looks up whether the request that the account queue is running has been handled before. `parties` are the
-/// account and its contact. An account that is being removed keeps no marks.
+/// account and its contact. For an account that is being removed, no request counts as handled.
 pub(super) fn look_up_request(
     modules: &Modules,
     parties: (&BareJid, &BareJid),
@@ -25,7 +25,8 @@ pub(super) fn look_up_request(
     ContactRequest::look_up(&modules.durable, parties, author, id)
 }
 
-/// Returns the extra rows to store with a change of a contact: the `unfinished` record and the `mark`.
+/// Returns the extra rows to store with a change of a contact: `unfinished` records that the change's stanzas
+/// are still to be sent, and `mark` that its request was handled.
 pub(super) fn notes(
     unfinished: Option<&UnfinishedChange>,
     mark: Option<DurableChange>,

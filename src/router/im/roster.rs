@@ -142,7 +142,7 @@ impl Roster {
         check_text_bytes(modules, account, &before, &after)?;
         let unfinished = unfinished_push(modules, account, (&before, &after), 1);
         let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
-        // stores no mark for a set that changes nothing, because some clients set all items at each login
+        // a set that changes nothing is not recorded as handled: some clients set all items at each login
         let mark = request.row(account, true).filter(|_| stated.item || after != before);
         let notes = notes(unfinished.as_ref(), mark);
         modules.contacts.save(account, &before, &after, stated, notes).await?;
@@ -164,7 +164,7 @@ fn answer_again(
         return Err(StanzaCondition::ItemNotFound.into());
     }
     let contact = modules.contacts.own_contact(account, jid)?;
-    // the stanzas of an unfinished removal are sent again, so that later requests cannot overtake them
+    // sends the pending stanzas of a contact's removal again, so that later requests cannot overtake them
     let mut effects_after = Vec::new();
     for (_, change) in modules.durable.loaded(account.as_str())?.all(&UNFINISHED)? {
         if change.id == request.change_id() {
@@ -240,9 +240,8 @@ pub(super) fn full_roster_error() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
 }
 
-/// Returns what an account must store when its client edits a contact from a shared group: the
-/// parts of the roster item that differ from the group's definition. Returns `None` if nothing has
-/// to be stored.
+/// Returns what an account must store when its client edits a contact from a shared group: the parts of the
+/// roster item that differ from the group's definition. Returns `None` if nothing has to be stored.
 ///
 /// - `shared` is the item as the shared group defines it.
 /// - `wanted` is the item that the client has sent.
@@ -296,7 +295,8 @@ async fn remove(
     Ok(IqReply { effects_before, effects_after, ..IqReply::default() })
 }
 
-/// Builds the record of an unfinished removal. `endings` are the effects that notify the contact.
+/// Builds the record from which the next home node completes the removal of a contact, if this node is lost.
+/// `endings` are the effects that notify the contact.
 fn unfinished_removal(
     modules: &Modules,
     parties: (&BareJid, &BareJid),
@@ -350,9 +350,9 @@ pub(super) fn unfinished_push(
     })
 }
 
-/// Answers a repeated removal whose contact is already deleted, although the request is not marked as
-/// handled. A lost node might have stored the removal without the mark, for lack of storage quota, and told
-/// no one. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
+/// Answers a repeated removal whose contact is already deleted, although the request is not recorded as
+/// handled. A lost node might have stored the removal without that record, for lack of quota, and sent no
+/// stanzas. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
 async fn finish_removal(
     modules: &Modules,
     account: &BareJid,

@@ -33,8 +33,8 @@ use crate::session_ref;
 /// a greeting and a few elements.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// Handles a request that an account of this server sends to a contact. The effects route the
-/// request and notify the account's clients.
+/// Handles a subscription stanza that an account of this server sends to a contact. The effects route it and
+/// notify the account's clients.
 ///
 /// # Errors
 /// If the subscription cannot be read or saved.
@@ -102,8 +102,8 @@ async fn send_marked(
     trace!(%account, %contact, %request, is_repeated, was_handled, %old, %new, "request sent");
     // If this node's rows might be outdated, stores `unsubscribe` and `unsubscribed` even if they change
     // nothing here, to end a subscription that only the other side of a split knows. That is not done for the
-    // other two types, because a subscription needs the contact's consent, nor if the row lets the contact
-    // see presence, because writing it could restore what the other side has revoked.
+    // other two types, because a subscription needs the contact's consent. Nor is it done if the row lets the
+    // contact see presence, because writing the row could restore what the other side has revoked.
     let grants = after.is_subscriber() || after.subscription.is_approved;
     let subscription = !is_wanted && !grants && !was_handled && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
@@ -143,8 +143,8 @@ async fn send_marked(
     Ok(effects)
 }
 
-/// Handles a request that an account of this server receives. The effects deliver the request,
-/// answer it if necessary, and notify the account's clients.
+/// Handles a subscription stanza that an account of this server receives. The effects deliver it, answer it
+/// if necessary, and notify the account's clients.
 ///
 /// # Errors
 /// If the subscription cannot be read or saved.
@@ -227,10 +227,10 @@ async fn receive_marked(
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
-    // If this node is lost, the next home node announces the change from its unfinished row. A local sender
-    // normally has such a row itself, and repeats its request. It might have none for a second `subscribe`
-    // after the first was ignored, or for an `unsubscribe` that changes only the recipient's roster. In those
-    // cases the recipient stores the row.
+    // The change may be stored with a row in `UNFINISHED`, from which the next home node sends its stanzas if
+    // this node is lost. A local sender normally has such a row itself, and repeats its request. It might
+    // have none for a second `subscribe` after the first was ignored, or for an `unsubscribe` that changes
+    // only the recipient's roster. In those cases the recipient stores the row.
     let is_one_sided = request == SubscriptionStanza::Unsubscribe
         && old != new
         && is_local
@@ -244,8 +244,8 @@ async fn receive_marked(
             .with_id(marked.change_id())
     });
     let mut farewells = presence::unavailable_presence(modules, &account, (&before, &after));
-    // A stanza from another server leaves a mark only if it changes the state, so that other servers cannot
-    // cause writes with stanzas that change nothing.
+    // A stanza from another server is recorded as handled only if it changes the state, so that other servers
+    // cannot cause writes with stanzas that change nothing.
     let mark = |marked: &ContactRequest| {
         marked.row(&account, received.reply.is_some()).filter(|_| is_local || old != new)
     };
@@ -258,8 +258,8 @@ async fn receive_marked(
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    // A repeated `subscribe` is not pushed again. It changes the roster item only if it is approved
-    // automatically, and the unfinished row of that change then causes the push.
+    // A repeated `subscribe` causes no second push. It changes the roster item only if it is approved
+    // automatically, and then the change's row in `UNFINISHED` makes the next home node send the push.
     let pushes_again = is_repeated && !asks_again;
     effects.extend(push_for_attempt(modules, &account, (&before, &after), pushes_again));
     // repeats unavailable presence only for a contact with a roster item, as every former subscriber has one
@@ -292,9 +292,9 @@ async fn receive_marked(
     Ok(effects)
 }
 
-/// Stores a change with its mark and its `unfinished` row, and normally returns `None`. If the other side of
-/// a split has changed the contact as well, returns the request, which the caller must handle again with the
-/// new state.
+/// Stores a change of a contact, with the rows that record it as handled (`mark`) and as not yet sent to
+/// clients and the contact (`unfinished`). Normally returns `None`. If the other side of a split has changed
+/// the contact too, returns the request, which the caller must handle again with the new state.
 async fn save(
     modules: &Modules,
     account: &BareJid,
@@ -316,7 +316,7 @@ async fn save(
     if marked.was_handled() || !stands {
         return Ok(Some(marked));
     }
-    // the contact already has the intended state, so only the mark remains to be stored
+    // the contact already has the intended state, so this only records the request as handled
     let rows = notes(None, mark(&marked));
     modules.contacts.save(account, &stored, &stored, ContactParts::NONE, rows).await?;
     Ok(None)
@@ -359,7 +359,7 @@ async fn has_invitation(modules: &Modules, stanza: &Stanza) -> bool {
     }
 }
 
-/// Handles a request about a subscription that an administrator's shared group provides.
+/// Handles a subscription stanza about a subscription that an administrator's shared group provides.
 ///
 /// - An attempt to end the subscription gets an error.
 /// - An attempt to request or approve it is ignored, because it already exists.
@@ -433,8 +433,8 @@ fn stored_request(stanza: &Stanza) -> bytes::Bytes {
     Stanza { payload, extra: bytes::Bytes::new(), ..stanza.clone() }.write()
 }
 
-/// The sessions of `account` to which a request from a contact is delivered. A `subscribe` request
-/// goes to all available sessions, and the other types go to all sessions that have requested the
+/// The sessions of `account` to which a subscription stanza from a contact is delivered. A `subscribe`
+/// request goes to all available sessions, and the other types go to all sessions that have requested the
 /// roster (§3.1.3, §3.1.6).
 pub(crate) fn recipient_sessions(
     modules: &Modules,
@@ -449,8 +449,8 @@ pub(crate) fn recipient_sessions(
     entries.iter().filter(|entry| is_recipient(&entry.row)).map(session_ref).collect()
 }
 
-/// Returns the roster pushes for a request. A repeated request causes a push even if it changes nothing,
-/// because the lost node may have stored the change without pushing it.
+/// Returns the roster pushes for a subscription stanza. A repeated one causes a push even if it changes
+/// nothing, because the lost home node may have stored the change without pushing it.
 fn push_for_attempt(
     modules: &Modules,
     account: &BareJid,

@@ -28,15 +28,15 @@ use crate::storage_config::{Config, includes};
 /// limit while a disk is low on space.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 
-/// An account is dormant if a message has waited for it this long. Unmeasured default.
+/// An account counts as dormant if an offline message has waited for it this long. Unmeasured default.
 const DORMANT_MILLIS: u64 = 7 * 86_400_000;
 
-/// For each message, what its sender was charged.
+/// For each message, what was charged to its sender's storage budget.
 pub(super) struct SenderCharges(Vec<Option<(Payer, Cost, Purpose)>>);
 
 impl OfflineMessages {
     /// Removes from `messages` those that are not to be stored, and confirms or returns them. Charges the
-    /// senders of the others.
+    /// others to their senders' storage budgets.
     pub(super) async fn admit(
         &self,
         account: &BareJid,
@@ -76,9 +76,9 @@ impl OfflineMessages {
         SenderCharges(charges)
     }
 
-    /// Charges `payer` for a message to `account`. The reserve of the payer's budget is not used for a
-    /// dormant account, which might never fetch the message. So a bot that has filled its budget with such
-    /// messages can still write to active accounts.
+    /// Charges a message for `account` to the storage budget of `payer`. The budget's reserve is not used for
+    /// an account that has long left its messages unfetched (`is_dormant`). So a bot that has filled its
+    /// budget with messages to such accounts can still write to active ones.
     async fn charge(
         &self,
         payer: &Payer,
@@ -103,7 +103,7 @@ impl OfflineMessages {
             .is_some_and(|sent| sent / 1_000 + DORMANT_MILLIS < durable.cluster_time_millis())
     }
 
-    /// Takes back the charges for messages that were not stored. `times` has the store's result for each
+    /// Refunds unstored messages to their senders' storage budgets. `times` has the store's result for each
     /// message: 0, or no entry, if it was not stored.
     pub(super) fn refund_unstored(&self, charges: SenderCharges, times: &[u64]) {
         for (index, charge) in charges.0.into_iter().enumerate() {
@@ -129,7 +129,7 @@ impl OfflineMessages {
             };
             return Some(Payer::new(&inviter, Purpose::Messages));
         }
-        // a message from a local bare JID is an event (as of PEP), whose publisher was already charged
+        // a message from a local bare JID is an event (as of PEP): its publisher's budget has paid
         let is_of_server = from.resource().is_none() && self.modules.serves(from.domain());
         let exempt = &self.modules.settings::<ArchiveConfig>(from.domain()).exempt;
         (!is_of_server && !includes(exempt, from)).then(|| Payer::new(from, Purpose::Messages))
@@ -174,7 +174,7 @@ impl OfflineMessages {
         Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
     }
 
-    /// Confirms messages for an absent account, each as soon as its event for webhooks is stored.
+    /// Confirms messages for an offline account to their senders, each once its event for webhooks is stored.
     pub(super) fn confirm(&self, messages: UnstoredMessages) {
         for (message, context) in messages {
             let event = ServerEvent::MessageOffline(&message, context.dedup_id);

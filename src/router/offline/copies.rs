@@ -38,8 +38,9 @@ use crate::route_context::RouteContext;
 /// value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in `cluster/core/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
-/// If archives are off, a message in a session's copy is stored after this many checks have found it
-/// unacknowledged. The checks are 0.4 s apart, and a phone can need a second. Unmeasured default.
+/// If archives are off, a queued message that the backup node has goes to the mailbox too once this many
+/// checks find it unacknowledged. The checks are 0.4 s apart, and a phone can need a second. Unmeasured
+/// default.
 const OVERDUE_COUNT_MAX: u32 = 3;
 
 /// Like `OVERDUE_COUNT_MAX`, for an archived message: it is stored after 3.2 s. Unmeasured default.
@@ -53,9 +54,9 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
-    /// Stops senders from waiting for `items`, which the client of `session` is late to acknowledge. Messages
-    /// are copied to the mailbox for this. Returns `false` if the caller must call again, because some items
-    /// have to wait longer or a request to store copies may have failed.
+    /// Lets the senders of `items` get their acknowledgements, although the client of `session` is late with
+    /// its own. For this, messages are copied to the mailbox. Returns `false` if the caller must call again,
+    /// because some items have to wait longer or a request to store copies may have failed.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -74,7 +75,7 @@ impl OfflineMessages {
                 continue;
             }
             if let Some(duty) = self.mirrored_archived(item) {
-                // `==` below, so that `is_worth_storing` parses the stanza only once
+                // the count is compared with `==`, so that `is_worth_storing` parses the stanza only once
                 let count = duty.note_overdue();
                 is_done &= count >= ARCHIVED_OVERDUE_COUNT_MAX;
                 if count == ARCHIVED_OVERDUE_COUNT_MAX && is_worth_storing(item) {
@@ -105,8 +106,8 @@ impl OfflineMessages {
         is_done
     }
 
-    /// Returns the duty of `item` if archives are off and the message was confirmed to its sender only
-    /// because the session's backup node has it. A sender on this node gets no such confirmation.
+    /// Returns the `MirroredDuty` in the token of `item` if archives are off, and the sender was acknowledged
+    /// only because the session's backup node has the message. That never applies to a sender on this node.
     fn mirrored_text<'a>(
         &self,
         session: &BoundSession,
@@ -120,7 +121,7 @@ impl OfflineMessages {
         is_text.then_some(duty)
     }
 
-    /// Returns the duty of `item` if archives are on and no sender waits for the stanza any more.
+    /// Returns the `MirroredDuty` in the token of `item` if archives are on and no sender waits any more.
     fn mirrored_archived<'a>(
         &self,
         item: &'a OutboxItem<DeliveryToken>,
@@ -134,8 +135,8 @@ impl OfflineMessages {
         self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX
     }
 
-    /// Creates the offline copy of a message, without storing it yet. The copy holds the message's
-    /// delivery token until the copy is stored.
+    /// Creates the mailbox's copy of a queued message, without storing it yet. The copy holds the message's
+    /// delivery token until it is stored.
     pub(super) fn create_copy(
         &self,
         session: &BoundSession,
@@ -261,7 +262,7 @@ impl OfflineMessages {
         if stored.times.iter().any(|time| *time != 0) {
             self.router.erasures.note_stored(account, stanzas.iter());
             let place = WaitingPlace::OfflineStore;
-            // if a session (`holder`) has the messages, the archive has already reported the archived ones
+            // if a session (`holder`) has the messages, the extensions were told of the archived ones already
             let is_unreported =
                 |stanza: &&Stanza| request.holder.is_none() || !has_stanza_id(stanza, account);
             self.router.hooks.report_waiting_messages(account, place, &Transit::default, || {
@@ -276,8 +277,8 @@ impl OfflineMessages {
     }
 }
 
-/// Releases the sender of a queued stanza when the backup node has the stanza. An earlier release could lose
-/// it, because an adopted session gets only what its copy has and what the senders still keep.
+/// Lets the sender of a queued stanza get its acknowledgement when the backup node has the stanza. Any
+/// earlier, it could be lost: an adopted session gets only what its copy has and what the senders still keep.
 pub(super) fn release_when_mirrored(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
     let sender = match item.token.duty() {
         Some(Duty::OfflineCopy(copy)) => copy.take_sender(),

@@ -65,8 +65,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl OfflineMessages {
-    /// Handles changes to the session table. When a remote session begins to accept messages, its home node
-    /// asks for a fetch, because it may have stored messages before it learned of the change.
+    /// Handles changes to the session table. When a session on another node begins to accept messages, the
+    /// account's home node tells it to fetch the mailbox: messages may have been stored in the meantime.
     pub(crate) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes.iter().filter(|change| change.owner != self.router.me()) {
             let Some(EphemeralRow::Session(row)) = &change.new else { continue };
@@ -221,7 +221,7 @@ impl OfflineMessages {
         }
     }
 
-    /// Waits for the fetches that `session` has begun. If the session has no connection, its fetches do not
+    /// Waits for the fetches of offline messages that `session` has begun. Without a connection, they do not
     /// wait for the client.
     pub(crate) async fn wait_for_fetches(&self, session: &BoundSession) {
         let (turn, reached) = oneshot::channel::<()>();
@@ -230,7 +230,7 @@ impl OfflineMessages {
         }
     }
 
-    /// Whether the running fetch of `session` has given up keeping new messages behind stored ones.
+    /// Whether `session` no longer holds back new messages, because its fetch of the mailbox gets no answer.
     pub(crate) fn is_fetch_failing(&self, session: &BoundSession) -> bool {
         self.failing_fetches.lock().contains(&session.number)
     }
@@ -331,8 +331,9 @@ impl OfflineMessages {
         }
         let known = session.known_id(dedup_id);
         let is_suspended = session.stream.suspension().is_some();
-        // Skips a message that is already in the session's outbox, and leaves it in the mailbox, if no client
-        // is connected. The same if the outbox has only its carbon copy, which would not be stored again.
+        // If no client is connected, a message that is already in the session's outbox is skipped, and stays
+        // in the mailbox. A message is always skipped if the outbox has only its carbon copy, because that
+        // copy would not be stored again.
         if known.is_some_and(|id| (is_suspended || id != dedup_id) && session.is_queued(id)) {
             return Ok(());
         }
@@ -378,7 +379,7 @@ impl OfflineMessages {
         let Ok(account) = BareJid::parse(&request.account) else { return };
         self.router.hooks.report_connected_session(&account, request.session_ref);
         let sessions = Arc::clone(&self.modules.sessions);
-        // an offline copy is reserved for the session that has the original, but only while it is connected
+        // only the session that has a message queued gets its copy from the mailbox, while it is connected
         let is_connected = move |account: &str, holder: SessionRef| {
             let entries = sessions.of(account);
             entries

@@ -34,7 +34,7 @@ pub struct OfflineMessages {
     /// Messages that wait to be written to the offline store, by account.
     unstored_messages: DashMap<Box<str>, UnstoredMessages>,
     postponed: Mutex<PostponedMessages>,
-    /// The sessions whose running fetch has stopped holding back new messages, because it gets no answer.
+    /// The sessions that no longer hold back new messages, because their fetch of the mailbox gets no answer.
     failing_fetches: Mutex<BTreeSet<SessionNumber>>,
 }
 

@@ -24,7 +24,7 @@ const OVERHEAD_BYTES: usize = 1 << 10;
 /// Messages of one account that wait to be stored, with their route contexts.
 pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
-/// The messages that wait for another try, by account.
+/// The messages whose write to the mailbox has failed and will be tried again, by account.
 #[derive(Debug, Default)]
 pub(super) struct PostponedMessages {
     accounts: HashMap<BareJid, UnstoredMessages>,

@@ -205,7 +205,7 @@ impl OfflineMessages {
         DeliveryToken::new(Duty::OfflineCopy(copy))
     }
 
-    /// Replaces the token of `item`, a queued stanza of a sleeping session, with `token_of_uncertain`.
+    /// Makes the client's acknowledgement of the queued `item` remove it from the mailbox, if it is there.
     pub fn mark_uncertain(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
         let token = std::mem::take(&mut item.token);
         item.token = self.token_of_uncertain(session, &item.bytes, token.dedup_id(), token);
@@ -261,7 +261,7 @@ impl OfflineMessages {
             }
         });
         self.store_copies(session.jid.bare(), None, pending);
-        // stored messages may have been reserved for this session, and are free for another one now
+        // while this session was connected, no other could fetch the mailbox's copies of its messages
         self.offer_to_connected(&session.jid.bare());
         waking
     }
@@ -289,8 +289,8 @@ impl OfflineMessages {
     }
 }
 
-/// Whether `stanza` is the carbon copy of a message that the client has fetched from its archive. Such a copy
-/// is dropped. Catching up skips fetched messages, so nothing would keep the copy ahead of later messages.
+/// Whether `stanza` is the carbon copy of a message that the client has already read from its archive. Such a
+/// copy is dropped: catching up skips that message, so the copy could arrive after later messages.
 fn is_copy_of_fetched(session: &BoundSession, stanza: &[u8], dedup_id: DedupId) -> bool {
     let account = session.jid.as_jid().bare_str().as_bytes();
     written_attribute(stanza, b" from='") == account

@@ -180,8 +180,8 @@ impl OfflineMessages {
     }
 
     /// Drops the messages that a session could not deliver, if they were deleted from the archive meanwhile.
-    /// Then tells the account's sessions to fetch, because the mailbox may still have a copy of such a
-    /// message.
+    /// The mailbox may still have a copy of such a message, so the account's sessions are then told to fetch
+    /// the mailbox.
     async fn leave_out_erased(&self, account: &BareJid, messages: &mut UnstoredMessages) {
         let archive = Arc::clone(self.router.archive());
         let ids: Vec<ArchiveId> = messages

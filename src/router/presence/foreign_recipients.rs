@@ -30,8 +30,9 @@ const SHOWN: Service<(Vec<Direction>, bool), ()> =
     Service::new(231, "directed presence to other domains", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
 
-/// Maximum memory for the recipients of all sessions of the cluster. Further recipients are not recorded, and
-/// get no unavailable presence if the session is lost with its node. This is an unmeasured default.
+/// Maximum memory for the addresses at other domains that have directed presence from the cluster's sessions.
+/// Further ones are not recorded, and get no unavailable presence if the session is lost with its node. This
+/// is an unmeasured default.
 const BYTES_MAX: usize = 96 << 20;
 
 /// Estimated memory of a `Direction` besides its two addresses.
@@ -116,7 +117,8 @@ impl Presence {
             && self.modules.sessions.successor_of(session).is_none()
     }
 
-    /// Sends unavailable presence to the recipients whose sending session no longer exists. Never returns.
+    /// Sends unavailable presence to addresses at other domains that have directed presence from a session
+    /// that no longer exists. Never returns.
     pub(super) async fn end_lost_directed_presence(&self) {
         let cluster = &self.modules.cluster;
         loop {
@@ -126,7 +128,7 @@ impl Presence {
             if is_prompt && !is_oldest || self.without_session().is_empty() {
                 continue;
             }
-            // waits for the rows of adopted sessions and of returned nodes, so that they do not count as gone
+            // waits for adopted sessions and those of nodes that are back, so that none counts as gone
             Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
             cluster.barrier().await;
             if self.router.adoption.absences.has_silent_nodes()

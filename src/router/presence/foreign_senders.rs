@@ -24,27 +24,27 @@ use super::Presence;
 use super::separation::recent::KEPT_TIME_MIN;
 use crate::extension::reach::Way;
 
-/// Asks a node for the stanzas that it has kept within the given past time, for accounts with sessions on the
-/// calling node. Each stanza comes with its age.
+/// Asks a node for the presence from other domains that it has recorded within the given past time, for
+/// accounts with sessions on the calling node. Each stanza comes with its age.
 const LATEST: Service<Duration, Vec<(Duration, Bytes)>> =
     Service::new(230, "latest presence from other domains", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
 
-/// Maximum size of all kept stanzas. Further ones are not kept until the old ones are forgotten. This is
-/// an unmeasured default.
+/// Maximum size of the recorded presence from other domains. Further stanzas are not recorded until old ones
+/// are forgotten. This is an unmeasured default.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Once the kept stanzas have this size, new ones are kept only if `has_asked_for` is true for them.
+/// Above this size, a stanza is recorded only if its recipient has asked for it (`has_asked_for`).
 const CROWDED_BYTES: usize = BYTES_MAX / 2;
 
-/// Estimated memory of a kept stanza besides its bytes.
+/// Estimated memory of a recorded presence stanza besides its bytes.
 const OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Clone)]
 pub(super) struct KeptPresence {
     at: Instant,
     stanza: Bytes,
-    /// Whether this node has queued it for a session.
+    /// Whether this node has queued the stanza for a session.
     is_delivered: bool,
 }
 
@@ -54,7 +54,7 @@ impl KeptPresence {
     }
 }
 
-/// The latest kept stanzas, by recipient and then by sender.
+/// The latest presence from other domains, by recipient and then by sender.
 pub(super) type LatestPresence = BTreeMap<Jid, BTreeMap<Jid, KeptPresence>>;
 
 /// The latest presence from other domains that this node has seen.
@@ -171,7 +171,7 @@ impl Presence {
         contact.is_ok_and(|contact| contact.is_subscribed_to())
     }
 
-    /// Keeps a stanza for a local user, if it is presence from another domain.
+    /// Records presence from another domain for a local user, so that it can be repeated after a split.
     pub(super) fn keep_if_foreign(&self, presence: &Stanza, is_delivered: bool) {
         let (Some(from), Some(to)) = (&presence.from, &presence.to) else { return };
         let is_state = matches!(
@@ -199,8 +199,8 @@ impl Presence {
         senders.insert((from, to), kept, are_needed, bytes_max);
     }
 
-    /// Asks the nodes for the stanzas that they have kept within the last `time` for accounts with sessions
-    /// on this node. Returns the latest for each sender and recipient, or `None` if a node has not answered.
+    /// Asks all nodes for the presence from other domains that has come within the last `time` for accounts
+    /// with sessions here. Returns the latest per sender and recipient, or `None` if a node does not answer.
     pub(super) async fn fetch_foreign_presence(&self, time: Duration) -> Option<LatestPresence> {
         // ages count from the request, so that no stanza looks newer than it is and undoes a later one
         let asked_at = Instant::now();
@@ -222,8 +222,8 @@ impl Presence {
         Some(latest)
     }
 
-    /// Gives `session` the stanzas of `latest` that it lacks. If `is_merged` is set, it also gets those that
-    /// this node has delivered already, because the merge may have brought older presence after them.
+    /// Gives `session` the presence in `latest` that it lacks. A session that was merged (`is_merged`) also
+    /// gets what this node has delivered already, because the merge may have brought older presence after it.
     pub(super) fn deliver_foreign_presence(
         &self,
         session: &BoundSession,
@@ -257,7 +257,7 @@ impl Presence {
             let own = senders.latest.get(to).and_then(|senders| senders.get(from));
             let own = own.filter(|own| own.at >= kept.at || own.stanza == kept.stanza);
             let newest = own.unwrap_or(kept).clone();
-            // a stanza to the bare JID is always written, because it may have reached only another session
+            // a stanza to the bare JID is always written: `is_delivered` may refer to another session
             if !newest.is_delivered || is_merged || to.resource().is_none() {
                 self.router.write_to_session(session, newest.stanza.clone());
                 // unknown senders get the lower limit, so that they cannot fill this node's memory

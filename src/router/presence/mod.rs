@@ -1,8 +1,7 @@
 //! Delivers presence (RFC 6121 §4). Recipients on the same node are batched into one envelope.
 //! `accounts/contacts` decides who the recipients are.
 //!
-//! In this module, a farewell is unavailable presence, and a viewer is an account or a session that gets the
-//! presence of another.
+//! In this module, a viewer is an account or a session that gets the presence of another.
 
 mod foreign_recipients;
 mod foreign_senders;
@@ -63,7 +62,7 @@ pub struct Presence {
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Wakes the connections that have presence of contacts to write.
     wakes: BeatWakes,
-    /// Limits and counts the corrections of presence that wait in tasks.
+    /// Limits and counts the tasks that wait to correct outdated presence.
     waiting_probes: Arc<Semaphore>,
     recent: Mutex<RecentPresence>,
     foreign_senders: Mutex<ForeignSenders>,
@@ -127,7 +126,8 @@ impl Presence {
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
         let contacts = self.modules.contacts.try_presence_contacts(&account);
-        // a client does not repeat presence after an error, so `omissions` sends it to the contacts later
+        // the client will not repeat its presence after the error, so `omissions` sends it to the contacts
+        // when the roster is readable again
         let contacts = contacts.unwrap_or_else(|error| {
             self.modules.note_unread(&account, read_contacts, &error);
             self.router.bounce(stanza, error.into());
@@ -135,7 +135,8 @@ impl Presence {
         });
         let before = session.row().priority;
         let starts_receiving = priority >= 0 && before.is_none_or(|before| before < 0);
-        // holds back new messages until the offline ones are fetched, starting before others see the session
+        // holds back new messages until the offline ones are fetched; the hold must begin before other nodes
+        // see the session as available
         let hold = starts_receiving.then(|| session.holds().hold_messages());
         let held = session.stream.hold_latest_stanza();
         let is_resent = session.stream.is_resending();
@@ -229,7 +230,7 @@ impl Presence {
         self.end_presence(session, &empty_presence(PresenceType::Unavailable, from, None));
     }
 
-    /// Reports that a session has ended for good.
+    /// Reports the end of a session as a server event, unless another session has taken over its address.
     pub fn report_end(&self, session: &BoundSession) {
         self.modules.uses.note(session.jid.bare().as_str());
         if let Some(listener) = self.modules.sessions.events.listener_for(EventKind::SessionEnded)
@@ -269,8 +270,8 @@ impl Presence {
             false => BTreeSet::new(),
         };
         if self.may_go_on_elsewhere(session) {
-            // Foreign recipients get no farewell yet, as the client may still be online at a silent node.
-            // All nodes are told of them, so that `foreign_recipients` can send the farewell later.
+            // Recipients at other domains get no unavailable presence yet, as the client may still be online
+            // at a silent node. All nodes get their addresses, so that it can be sent later.
             self.announce_recipients((&session.jid, &directed), true, None);
             directed.retain(|to| !self.is_foreign(to));
         }
@@ -309,7 +310,8 @@ impl Presence {
     }
 
     /// Whether presence that is broadcast to an account also reaches `to`, an address of that account. Such
-    /// an address needs no separate farewell. Another server is assumed to distribute the broadcast itself.
+    /// an address needs no separate unavailable presence. Another server is assumed to distribute the
+    /// broadcast itself.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
         let is_available = || to.to_full().is_some_and(|full| self.is_available(&full));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()
@@ -339,7 +341,7 @@ impl Presence {
             copy.to = Some(account.clone().into());
             if !self.may_send(&copy) {
                 if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
-                    // the block list may only have been unreadable, so the farewell is kept for `omissions`
+                    // kept for sending later, in case the block list was only unreadable
                     let farewell = stanza.from.clone().map(|from| (from, None));
                     self.modules.unread.keep_farewells(farewell);
                 }
@@ -371,17 +373,17 @@ impl Presence {
         }
     }
 
-    /// Whether `broadcast` is available presence that its recipient may no longer see. It must then be
-    /// dropped: after waiting in a queue, it could arrive behind the farewell that was sent when the
-    /// subscription ended.
+    /// Whether `broadcast` is available presence that its recipient is no longer allowed to see. It must then
+    /// be dropped: after waiting in a queue, it could arrive behind the unavailable presence from the end of
+    /// the subscription.
     fn is_withdrawn(&self, broadcast: &Stanza) -> bool {
         let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
         broadcast.kind == Kind::Presence(PresenceType::Available)
             && (self.modules.may_see(&from.bare(), to) == Ok(false) || !self.may_send(broadcast))
     }
 
-    /// Sends broadcast presence to the foreign contact in its `to`. The contact's right to see it is checked
-    /// again only if the stanza has to wait.
+    /// Sends broadcast presence to its `to`, a contact at another domain. The contact's right to see it is
+    /// checked again only if the stanza has to wait.
     fn send_to_other_domain(&self, pair: Pair, stanza: Stanza) {
         let context = RouteContext { is_first: true, ..RouteContext::default() };
         if self.router.order.is_free(pair) {
@@ -476,7 +478,7 @@ impl Presence {
         if is_unavailable && superseded.is_some_and(|from| self.is_replaced(sender, from)) {
             return;
         }
-        // records the farewell for `separation/recent` here too: the sender's node may lose its own record
+        // records the change for corrections after a split here too: the sender's node may lose its record
         if let Some(from) = from.as_ref().filter(|_| is_unavailable) {
             self.note_change(from.as_jid());
         }
@@ -502,7 +504,8 @@ impl Presence {
                 }
                 let mut directed_from = session.directed_from();
                 if let Some(from) = &from {
-                    // changes the sets only if needed: each change sends a new description to the backup node
+                    // changes `lost_sessions` and `directed_from` only if needed: each change sends the
+                    // session's whole description to its backup node
                     let was_lost = session.lost_sessions().contains(from);
                     match (was_lost, is_unavailable) {
                         (true, true) => continue,
@@ -525,8 +528,8 @@ impl Presence {
     }
 
     /// Whether `jid` now belongs to an available session from a new login at a node other than `node`. The
-    /// old session's farewell can arrive after the new session's presence, and must not undo it. A session
-    /// whose row remains only for a handover does not count as a new login.
+    /// old session's unavailable presence can arrive after the new session's presence, and must not undo it.
+    /// A session whose row remains only for a handover does not count as a new login.
     fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().find(|entry| *entry.row.jid == *jid.as_str()).is_some_and(|latest| {
@@ -559,7 +562,8 @@ impl Presence {
         self.modules.presence_contacts(account)
     }
 
-    /// Like [`Self::contacts`], but if the read fails, keeps the farewells of the `ended` sessions for later.
+    /// Like [`Self::contacts`]. If the read fails, the unavailable presence of the `ended` sessions is kept,
+    /// and sent when the roster is readable again.
     fn contacts_for_farewell(&self, account: &BareJid, ended: &[FullJid]) -> PresenceContacts {
         self.modules.contacts.try_presence_contacts(account).unwrap_or_else(|error| {
             self.modules.note_unread(account, read_contacts, &error);

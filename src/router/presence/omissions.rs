@@ -1,6 +1,6 @@
 //! Sends the presence and the events that a node has omitted while it could not read the rows of an account
 //! (`unread_rows`). When the rows are readable again, the account's sessions are corrected as after a split,
-//! and its viewers get its current presence. Until then, a second node has a copy of the list of omissions.
+//! and its subscribers get its presence. Until then, a second node has a copy of the list of omissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,11 +21,13 @@ use crate::extension::VisibleAccounts;
 use crate::im::presence::empty_presence;
 use crate::unread_rows::{Omissions, read_contacts};
 
-/// Asks a node to keep a copy of the caller's list of omissions, and to act on it if the caller is lost.
+/// Asks a node to keep a copy of the list of presence and events that the caller has omitted because rows
+/// were unreadable. If the caller is lost, that node sends them.
 const KEEP: Service<Omissions, ()> =
     Service::new(232, "copy of omitted presence", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// Asks a node to send its sessions the omitted presence and events. The answer is `true` if it has done so.
+/// Asks a node to send its sessions the presence and events that were omitted while rows were unreadable. The
+/// answer is `true` if it has done so.
 const MAKE_UP: Service<Omissions, bool> =
     Service::new(233, "omitted presence and events", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10 * 60))
@@ -34,11 +36,11 @@ const MAKE_UP: Service<Omissions, bool> =
 /// The pauses before rows are read again. These are unmeasured defaults.
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// The longest pause between two passes that send omitted presence. Without growing pauses, a row whose reads
+/// The longest pause before omitted presence is sent once more. The pauses grow, or else a row whose reads
 /// fail now and then would flood the clients with presence. This is an unmeasured default.
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// The least time between two updates of the second node's copy of the list of omissions.
+/// The least time between two updates of another node's copy of the list of omitted presence and events.
 const COPY_PAUSE: Duration = Duration::from_millis(50);
 
 impl Presence {
@@ -67,7 +69,7 @@ impl Presence {
         })
     }
 
-    /// Keeps a second node's copy of the list of omissions current. Never returns.
+    /// Sends each change of the list of omitted presence and events to a second node. Never returns.
     pub(super) async fn copy_omissions(&self) {
         let cluster = &self.modules.cluster;
         let mut state = self.modules.unread.watch();
@@ -150,7 +152,7 @@ impl Presence {
         answers.into_iter().all(|(_, answer)| answer == Ok(true))
     }
 
-    /// Sends the presence of the accounts in `omissions` to their viewers. Viewers at other domains get the
+    /// Sends the presence of the accounts in `omissions` to their subscribers. Those at other domains get the
     /// presence of available sessions from [`Self::make_up_here`] instead.
     fn show_again(&self, omissions: &Omissions) {
         for (from, to) in &omissions.farewells {

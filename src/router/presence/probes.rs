@@ -74,7 +74,7 @@ impl Presence {
     /// the other session may have received or sent older presence.
     pub fn exchange_again(&self, session: &BoundSession) {
         self.note_merge(session);
-        // the queue taken over in the merge may have shown the client lost sessions as available again
+        // the merged queue may have shown lost sessions as available, so a loss must be reportable again
         session.lost_sessions().clear();
         let account = session.jid.bare();
         let contacts = self.contacts(&account);
@@ -235,7 +235,7 @@ impl Presence {
         let this = Arc::clone(&self.router.presence);
         spawn(Arc::clone(&this).resend_presence_to_groups(to));
         spawn(async move {
-            // the other nodes' reports on the absence may show that sessions of this node have to end
+            // waits to learn whether other nodes had given this node up: if so, its sessions may have to end
             this.router.adoption.absences.wait_for_reports().await;
             spawn_blocking(move || {
                 for_each_caught(this.modules.sessions.all_local(), |session| {
@@ -249,7 +249,7 @@ impl Presence {
         let account = session.jid.bare();
         let directed = session.sent_presence().directed_to.clone();
         self.announce_recipients((&session.jid, &directed), true, Some(to));
-        // leaves out viewers from shared groups, which `resend_presence_to_groups` covers
+        // leaves out contacts from shared groups, which `resend_presence_to_groups` covers
         let accounts = self.contacts(&account).watchers(&account, |_| false);
         if self.may_be_outdated(session) {
             // a session that awaits a merge needs nothing here, because the merge sends its presence again

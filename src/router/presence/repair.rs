@@ -64,8 +64,8 @@ fn still_missing(
 }
 
 impl Presence {
-    /// Starts to record with whom a session exchanges presence, and schedules the repair of missing
-    /// presence. Called when the session becomes available.
+    /// Starts to record with whom a session exchanges presence, and schedules a check for presence that it
+    /// misses or fails to send during its login. Called when the session becomes available.
     pub(super) fn schedule_presence_repair(
         &self,
         session: &BoundSession,
@@ -78,7 +78,7 @@ impl Presence {
             let mut checked_groups = None;
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;
-                // repairs a second time only if shared groups have changed: a node may learn of that late
+                // checks a second time only if shared groups have changed: a node may learn of that late
                 let (state, shared) = this.modules.contacts.shared().announced_of_account(&account);
                 if checked_groups.replace(state) != Some(state) {
                     contacts.shared = shared;
@@ -144,7 +144,7 @@ impl Presence {
     ) -> Option<MissingPresence> {
         let session = self.repaired_session(number)?;
         session.row().priority?;
-        // if the session has moved, skips contacts that logged in later: they deal with its successor
+        // if the session has moved, skips later logins: they exchange presence with its successor
         let moved_at = self.modules.sessions.successor_of(&session).map(|row| row.bound);
         let is_later = |jid: &FullJid, moved_at: u64| {
             let entries = self.rows_of(jid);
@@ -175,8 +175,8 @@ impl Presence {
         })
     }
 
-    /// Finds and repairs the missing presence of the new session `number`. Returns `None` if there is
-    /// none, or if the session has ended.
+    /// Finds the sessions that should have exchanged presence with the new session `number`, and makes up for
+    /// it. Returns `None` if there are none, or if the session has ended.
     async fn repair(
         &self,
         number: SessionNumber,
@@ -205,7 +205,7 @@ impl Presence {
         Some(())
     }
 
-    /// Returns the new session `number`, even if it was handed over to a successor before the repair.
+    /// Returns the new session `number`, even if it was handed over to a successor since its login.
     fn repaired_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         let sessions = &self.modules.sessions;
         let former = || self.router.resumption.former_session(number);
@@ -238,9 +238,9 @@ impl Presence {
         }
     }
 
-    /// Returns the available sessions of `account` that a new session on this node may have missed: those on
-    /// other nodes, and those that have moved here, because their former node may have died before its own
-    /// check.
+    /// Returns the available sessions of `account` whose presence a new session on this node may have missed:
+    /// those on other nodes, and those that have moved here, because their former node may have died before
+    /// it checked them for missed presence.
     fn rows_that_may_miss(
         &self,
         account: &BareJid,

@@ -25,15 +25,15 @@ use crate::extension::reach::Way;
 use crate::im::presence::empty_presence;
 use crate::presence::Presence;
 
-/// Asks a node for the notes that it has made within the given past time.
+/// Asks a node for the addresses whose presence it has seen change within the given past time.
 const NOTES: Service<Duration, Notes> =
     Service::new(139, "recent changes of presence", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
 /// Number of sessions whose probes are under way at a time. This is an unmeasured default.
 const BATCH_SESSIONS: usize = 256;
 
-/// Maximum size of the payloads of sent directed presence that a session keeps. If a correction has to repeat
-/// a stanza that was not kept, it sends empty available presence. This is an unmeasured default.
+/// Maximum size of the payloads of sent directed presence that a session keeps, to repeat them after a split.
+/// If a payload was not kept, empty available presence is sent in its place. This is an unmeasured default.
 const DIRECTED_BYTES_MAX: usize = 16 << 10;
 
 /// For each recipient, the senders that its client might still show as online without the right to see them.
@@ -48,7 +48,8 @@ fn has_client_with_state(session: &BoundSession) -> bool {
     session.stream.adoption().is_none() && (has_presence || session.row().flags != 0)
 }
 
-/// Whether viewers might show wrong presence for `session`: its address was noted, or notes are missing.
+/// Whether contacts might show wrong presence for `session`: it changed while nodes were apart, or the nodes'
+/// records of such changes are incomplete.
 fn may_be_misreported(session: &BoundSession, separation: &Separation) -> bool {
     !separation.is_complete
         || separation.changed.get(&session.jid.bare()).is_some_and(|all| all.contains(&session.jid))
@@ -70,7 +71,7 @@ impl Presence {
         });
     }
 
-    /// Notes that the presence of a session or an occupant has changed, or that a client was told so.
+    /// Records that the presence of a session or an occupant has changed, or that a client was told so.
     pub fn note_change(&self, from: &Jid) {
         self.note(from, None);
     }
@@ -80,7 +81,7 @@ impl Presence {
         self.take_over_omissions(node);
     }
 
-    /// Notes that this node sends a pubsub event. Catching up then treats it as a node that had clients.
+    /// Records that this node sends a pubsub event, so that catching up treats the node as having clients.
     pub fn note_event(&self) {
         if self.modules.sessions.may_have_to_catch_up() {
             self.recent.lock().client_left_at = Some(Instant::now());
@@ -108,8 +109,8 @@ impl Presence {
         }
     }
 
-    /// Notes a presence stanza for the local user `to`, if it is `unavailable` or `unsubscribed`, or is a
-    /// broadcast from another domain.
+    /// Records a presence stanza for the local user `to`, so that it can be corrected after a split. Only
+    /// `unavailable`, `unsubscribed` and broadcasts from other domains are recorded.
     pub(crate) fn note_routed(&self, stanza: &Stanza, to: &Jid) {
         let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
         self.keep_if_foreign(stanza, false);
@@ -122,7 +123,7 @@ impl Presence {
         }
     }
 
-    /// Keeps the content of directed presence to a local user, so that a correction can repeat it.
+    /// Keeps the content of directed presence to a local user, so that it can be repeated after a split.
     pub(in crate::presence) fn note_directed(
         &self,
         sent: &mut SentPresence,
@@ -140,8 +141,8 @@ impl Presence {
         }
     }
 
-    /// While catching up, notes presence that `to` is not allowed to see. A returning node may have sent it
-    /// according to an outdated roster.
+    /// While catching up, records presence that `to` is not allowed to see, so that it is withdrawn. A node
+    /// that was away may have sent it according to an outdated roster.
     pub(in crate::presence) fn note_if_unentitled(&self, from: &FullJid, to: &Jid) {
         if self.modules.sessions.is_catching_up.load(Ordering::Relaxed)
             && self.modules.durable.is_loaded(from.as_jid().bare_str())
@@ -177,7 +178,8 @@ impl Presence {
         self.correct_by(period, sessions, answers, own_changes).await
     }
 
-    /// Has the domain services and extensions correct rooms and published items. Returns whether all succeed.
+    /// Asks the domain services and extensions to give sessions what they have missed of rooms and published
+    /// items. Returns whether all succeed.
     pub(crate) async fn correct_rooms_and_items(&self, separation: &Arc<Separation>) -> bool {
         let handle = self.router.handle();
         let mut steps = Vec::from_iter(self.router.services().map(|it| it.catch_up(separation)));
@@ -195,8 +197,8 @@ impl Presence {
         Duration::from_micros(self.modules.cluster_micros().saturating_sub(period.first))
     }
 
-    /// Like [`Self::correct`], with the nodes' notes given in `answers`. `own_changes` has the addresses that
-    /// only this node has noted.
+    /// Like [`Self::correct`], with each node's record of presence changes given in `answers`. `own_changes`
+    /// has the addresses that only this node has recorded.
     pub(in crate::presence) async fn correct_by(
         self: &Arc<Self>,
         period: Period,
@@ -257,7 +259,8 @@ impl Presence {
             }
         })
         .await?;
-        // sessions whose rows were unreadable are corrected later, so `unread` keeps the period and the notes
+        // sessions whose rows were unreadable are corrected later, so `unread` keeps the period's start and
+        // the recorded changes of presence
         self.modules.unread.reach_back(period.first);
         let farewells = answers.into_iter().flat_map(|(_, notes)| notes.all);
         self.modules.unread.keep_farewells_for(&all_sessions, farewells);
@@ -295,7 +298,7 @@ impl Presence {
         separation: &Separation,
         withdrawn: Option<&BTreeSet<Jid>>,
     ) {
-        // the lock keeps the session's next presence behind this one
+        // the lock keeps the session's next presence behind the stanzas that are sent here
         let sent = session.sent_presence();
         let is_stranger = |to: &&Jid| {
             self.modules.serves(to.domain())
@@ -337,7 +340,7 @@ impl Presence {
             contacts.watched(&account, |_| false).into_iter().filter(is_foreign).collect();
         let mut probed = if separation.is_complete { BTreeSet::new() } else { watched.clone() };
         for sender in senders.into_iter().flatten().filter(|it| watched.contains(&it.bare())) {
-            // the farewell clears the resource, because a probe is answered only for available resources
+            // shows the resource as unavailable first: the probe below reports only available resources
             if let Some(gone) = sender.to_full() {
                 self.write_farewell(session, &gone);
             }
@@ -371,7 +374,7 @@ impl Presence {
             if !self.modules.serves(contact.domain()) || !is_doubtful(&contact) {
                 continue;
             }
-            // the lock is held during the farewells, so that newly arriving presence comes after them
+            // the lock makes newly arriving presence wait until the unavailable presence below is written
             let _order = session.directed_from();
             for jid in separation.changed.get(&contact).into_iter().flatten() {
                 let is_before_login = own_changes

@@ -27,15 +27,16 @@ use crate::session_ref;
 /// Maximum number of probes that wait for a stream to finish moving. More are dropped. Unmeasured default.
 pub(in crate::presence) const WAITING_PROBES_MAX: usize = 100_000;
 
-/// Interval at which waiting probes share a barrier. Unmeasured default.
+/// Interval at which waiting probes check whether a stream has finished moving. They share a barrier for each
+/// check. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of barriers for which a probe waits; together they outlast any handover or merge. After
-/// that, the address's latest session is probed.
+/// How often a probe checks whether a stream has finished moving; the checks outlast any handover or merge.
+/// After the last one, the address's latest session is probed.
 const ROUNDS_MAX: usize = 150;
 
 impl Presence {
-    /// Number of corrections of presence that wait in tasks. The node does not shut down until they are done.
+    /// Number of tasks that wait to correct outdated presence. The node does not shut down before they end.
     pub(crate) fn correction_count(&self) -> usize {
         WAITING_PROBES_MAX - self.waiting_probes.available_permits()
     }
@@ -67,9 +68,9 @@ impl Presence {
                 && self.rows_of(&session.jid).len() > 1
     }
 
-    /// Sends `farewell` for an ended session of a node that has just come back and does not know the other
-    /// nodes' sessions yet. If the client has continued at another node, `recipients` get its presence there
-    /// instead.
+    /// Sends the unavailable presence `farewell` of an ended session, when this node has just come back and
+    /// does not know the other nodes' sessions yet. If the client has continued at another node, `recipients`
+    /// get the presence of that session instead.
     pub(in crate::presence) fn end_unless_moved(
         &self,
         jid: &FullJid,
@@ -81,16 +82,17 @@ impl Presence {
             this.modules.cluster.barrier().await;
             if !this.is_available(&jid) {
                 this.announce_end(&jid.bare(), &farewell, recipients.clone());
-                // the client may be logging in again, and its new presence may overtake the farewell
+                // the client may be logging in again, and its new presence may overtake the unavailable one
                 this.modules.cluster.barrier().await;
             }
             this.show_after_move(&jid, recipients);
         });
     }
 
-    /// Returns a guard for a broadcast that follows a message through the home node of `to`. The broadcast
-    /// can wait there, and its recipients do not learn which node has sent it, so it may arrive outdated. If
-    /// another session has the sender's address when the guard is dropped, `to` gets the present state again.
+    /// Returns a guard for broadcast presence that follows a message through the home node of `to`. The
+    /// presence can wait there, and its recipients do not learn which node has sent it, so it may arrive
+    /// outdated. If another session has the sender's address when the guard is dropped, `to` gets the
+    /// sender's current presence.
     pub(in crate::presence) fn check_on_arrival(&self, broadcast: &Stanza, to: &Jid) -> Transit {
         let Some(jid) = broadcast.from.as_ref().and_then(Jid::to_full) else {
             return Transit::default();
@@ -107,7 +109,7 @@ impl Presence {
             }
             this.modules.cluster.barrier().await;
             match this.latest_row_of(&jid).filter(|entry| entry.row.priority.is_some()) {
-                // a new login here needs no correction: its presence takes the same way as the farewell
+                // a new login here needs no correction: its presence follows the unavailable one in order
                 Some(entry)
                     if entry.owner == me && entry.row.flags & CONTINUED == 0 && is_farewell => {}
                 Some(_) => this.probe_after_move(&jid, vec![to]),
@@ -138,8 +140,8 @@ impl Presence {
         let reached = Vec::from_iter(self.available_rows(&to).iter().map(session_ref));
         self.after_arrival(move |this| async move {
             this.modules.cluster.barrier().await;
-            // If the sender is available at another node, its farewell is outdated, and is undone. But a
-            // farewell that ends a subscription can come from any node, and must stay.
+            // If the sender is available at another node, its unavailable presence is outdated, and is
+            // undone. But if it marks the end of a subscription, it can come from any node, and must stay.
             let shown =
                 empty_presence(PresenceType::Available, jid.clone().into(), Some(to.clone()));
             if farewell.is_some()
@@ -156,7 +158,7 @@ impl Presence {
                     let farewell = Stanza { to: Some(viewer.clone()), ..farewell };
                     this.router.route_with(farewell, RouteContext::default());
                 }
-                // probes after a farewell too, because the presence of a new login may have overtaken it
+                // probes after unavailable presence too: the presence of a new login may have overtaken it
                 this.probe_after_move(&jid, vec![viewer]);
             }
         })

@@ -36,7 +36,7 @@ impl Presence {
     /// have not seen them yet, or were told that they are offline.
     pub(crate) fn meet_node(&self, node: NodeId) {
         self.ask_for_presence(node);
-        // the new member may be a silent node that has restarted, so its former sessions have ended
+        // the new member may be a silent node that has restarted, so its earlier sessions have ended
         self.sessions_lost.notify_one();
         self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(node));
         if self.nodes_to_announce_to.lock().remove(&node) {
@@ -101,8 +101,8 @@ impl Presence {
         self.modules.unread.keep_farewells_for(&self.modules.sessions.all_local(), farewells);
     }
 
-    /// Removes from the queue of an adopted session the farewells that its node has generated because of a
-    /// network split. To be called before the queue goes to the session that the client has used.
+    /// Removes from an adopted session's queue the unavailable presence that its node has generated because
+    /// of a split. To be called in a merge, before the queue goes to the session that the client has used.
     pub fn drop_outdated(
         &self,
         session: &BoundSession,

@@ -8,35 +8,36 @@ use jabiru_cluster::node::NodeId;
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
-/// Minimum time for which a note is kept. It must cover how far catching up looks back before a split.
+/// How long a change of presence is remembered at least. Catching up looks back to before a split began, and
+/// this time must cover that margin.
 pub(in crate::presence) const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
 
-/// Maximum size of all notes. Further notes are dropped, and the notes then count as incomplete. This is an
-/// unmeasured default, enough for 60,000 addresses.
+/// Maximum size of the recorded changes of presence. Further ones are dropped, and the record then counts as
+/// incomplete. This is an unmeasured default, enough for 60,000 addresses.
 const BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of losses of nodes that are remembered. The oldest are forgotten.
 const LOSSES_MAX: usize = 1_024;
 
-/// A sender whose presence has changed, and optionally a recipient that may have stopped being its viewer.
-/// If sender and recipient are the same session, the note records a merge of that session. A sender at
-/// another domain is always noted with the recipient: by its full JID for a farewell, else by its bare JID.
+/// A recorded change of presence: the sender, and optionally a recipient that may have lost the right to see
+/// it. If both are the same session, it records a merge of that session. A sender at another domain is always
+/// recorded with the recipient: by its full JID if it became unavailable, else by its bare JID.
 pub(in crate::presence) type Note = (Jid, Option<Jid>);
 
-/// When this node has last noted a change of each address.
+/// When this node has last seen the presence of each address change.
 pub(in crate::presence) type ChangeTimes = BTreeMap<Jid, Instant>;
 
-/// The notes that one node has made in a recent period.
+/// The changes of presence that one node has recorded in a recent period.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::presence) struct Notes {
     pub(in crate::presence) all: Vec<Note>,
     pub(in crate::presence) is_complete: bool,
-    /// The nodes that this one has lost.
+    /// The nodes that the recording node has lost in that period.
     pub(in crate::presence) lost: Vec<NodeId>,
     pub(in crate::presence) had_clients: bool,
 }
 
-/// This node's notes, with the time of each.
+/// The changes of presence that this node has recorded, with the time of each.
 #[derive(Debug)]
 pub(in crate::presence) struct RecentPresence {
     notes: HashMap<Note, Instant>,
@@ -44,13 +45,13 @@ pub(in crate::presence) struct RecentPresence {
     complete_since: Instant,
     pruned_at: Instant,
     losses: VecDeque<(NodeId, Instant)>,
-    /// When a client of this node has last ended its presence, or this node has last sent an event while
-    /// another node was absent.
+    /// When a client of this node last became unavailable, or this node last sent a pubsub event while
+    /// another node was absent. Catching up takes either as a sign that this node had clients.
     pub(in crate::presence) client_left_at: Option<Instant>,
 }
 
-/// If the notes in `all` show that just one node was away, had no clients, and is back, returns the other
-/// nodes. All clients were then on the returned nodes, which also had a copy of each room.
+/// If the nodes' records in `all` show that just one node was away, had no clients, and is back, returns the
+/// other nodes. These then had all clients, and a copy of each room.
 pub(super) fn side_of_all_clients(all: &[(NodeId, Notes)]) -> Option<Vec<NodeId>> {
     let losses =
         || all.iter().flat_map(|(node, notes)| notes.lost.iter().map(move |lost| [*node, *lost]));
@@ -86,17 +87,17 @@ impl RecentPresence {
         self.losses.truncate(LOSSES_MAX);
     }
 
-    /// Whether half of the space is used. Unknown senders at other domains then cause no more notes.
+    /// Whether half of `BYTES_MAX` is used. Presence from strangers at other domains is then not recorded.
     pub(in crate::presence) fn is_crowded(&self) -> bool {
         self.bytes >= BYTES_MAX / 2
     }
 
-    /// Records that a note is left out, so that the notes up to `now` count as incomplete.
+    /// Records that a change of presence is left out, so that the record up to `now` counts as incomplete.
     pub(super) fn skip(&mut self, now: Instant) {
         self.complete_since = now;
     }
 
-    /// Adds a note. Also prunes old notes from time to time, unless catching up may need them (`are_needed`).
+    /// Records a change of presence. Also prunes old ones, unless catching up may need them (`are_needed`).
     pub(in crate::presence) fn insert(&mut self, note: Note, now: Instant, are_needed: bool) {
         if !are_needed && now.duration_since(self.pruned_at) >= KEPT_TIME_MIN {
             self.prune(now);
@@ -111,7 +112,7 @@ impl RecentPresence {
         }
     }
 
-    /// Forgets the notes that were already old at the previous call, so that a standstill expires no notes.
+    /// Forgets the changes that were already old at the previous call, so that a standstill expires none.
     fn prune(&mut self, now: Instant) {
         let previous = std::mem::replace(&mut self.pruned_at, now);
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };
@@ -126,7 +127,7 @@ impl RecentPresence {
         changes.map(|((from, _), at)| (from.clone(), *at)).collect()
     }
 
-    /// The notes of the last `time`.
+    /// The changes of presence that were recorded within the last `time`.
     pub(super) fn of_last(&self, time: Duration, now: Instant) -> Notes {
         let is_recent = |at: Instant| now.duration_since(at) <= time;
         let recent = self.notes.iter().filter(|(_, at)| is_recent(**at));

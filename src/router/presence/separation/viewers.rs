@@ -25,8 +25,8 @@ use crate::im::presence::empty_presence;
 use crate::presence::Presence;
 use crate::route_context::RouteContext;
 
-/// Tells a node that a viewer has lost its right to an account's presence, so that the node's sessions send
-/// farewells. Only a session's own node knows what presence it has sent, and can keep the farewell behind it.
+/// Tells a node that a contact has lost the right to an account's presence, so that the sessions there send
+/// it unavailable presence. Only a session's own node knows the presence sent so far, and can keep the order.
 const HIDE: Service<EndOfRight, ()> =
     Service::new(239, "end of the right to presence", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
@@ -35,8 +35,8 @@ fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
 }
 
-/// Removes the viewers of `session` to which one of `nodes` has already sent the session's farewell. Call
-/// this only if all clients were within reach of `nodes`, so that none has missed the farewell.
+/// Forgets that contacts see `session`, if one of `nodes` has already sent them its unavailable presence.
+/// Call this only if all clients were within reach of `nodes`, so that none has missed that stanza.
 pub(super) fn forget_told_viewers(session: &BoundSession, nodes: &[NodeId]) {
     let mut sent = session.sent_presence();
     for (key, sender) in std::mem::take(&mut sent.told_viewers) {
@@ -47,7 +47,7 @@ pub(super) fn forget_told_viewers(session: &BoundSession, nodes: &[NodeId]) {
 }
 
 impl Presence {
-    /// Notes who gets the first broadcast of a session.
+    /// Records the contacts that get a session's first presence, in case they lose the right to see it.
     pub(in crate::presence) fn note_first_viewers(
         &self,
         sent: &mut SentPresence,
@@ -63,7 +63,7 @@ impl Presence {
         }
     }
 
-    /// Notes that a session of `account` answers the probe of `viewer`.
+    /// Records that `viewer` gets the presence of a session of `account`, in answer to a probe.
     pub(in crate::presence) fn note_viewer(
         &self,
         sent: &mut SentPresence,
@@ -77,7 +77,7 @@ impl Presence {
         }
     }
 
-    /// Whether `viewer` sees `account` through a shared group. Such viewers are not noted, because each
+    /// Whether `viewer` sees `account` through a shared group. Such viewers are not recorded, because each
     /// session of a large group would have thousands.
     fn is_shared_viewer(&self, account: &BareJid, viewer: &Jid) -> bool {
         let view = self.modules.contacts.shared().of_account(account);
@@ -105,12 +105,13 @@ impl Presence {
             if entries.iter().any(|entry| entry.owner == node.id) {
                 nodes.push(node.clone());
             } else if node.id != members.me() {
-                // tells nodes without a session too: the account may log in there before the change arrives
+                // also tells nodes where the account has no session: it may log in there before the change of
+                // its roster arrives
                 cluster.send_notice(HIDE, node.id, &end);
             }
         }
         if !nodes.is_empty() {
-            // no retry: a node that is lost meanwhile sends its sessions' farewells when it catches up
+            // no retry: a node that is lost meanwhile sends the unavailable presence when it catches up
             spawn(async move { drop(cluster.call_each(HIDE, nodes, &end).await) });
         }
     }
@@ -142,11 +143,12 @@ impl Presence {
         for session in self.router.resumption.sessions_here(end.account.as_str()) {
             let has_moved = session.row().flags & CONTINUED != 0;
             if has_moved || end.earlier.contains(session.jid.as_jid()) {
-                // the home node has sent this session's farewell; only later presence needs another one
+                // the home node has sent unavailable presence for this session; another one is needed only if
+                // the session has sent available presence since the change
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
                     let key = key_of(&end.viewer);
-                    // only local viewers count as told: a farewell to another server may pass any node
+                    // only a local account counts as informed: presence for another server may pass any node
                     let is_account =
                         end.viewer.resource().is_none() && self.modules.serves(end.viewer.domain());
                     if !has_moved && is_account && sent.viewers.contains(&key) {
@@ -164,11 +166,11 @@ impl Presence {
         }
     }
 
-    /// Sends a farewell to those of `contacts` that see `session`, but are no longer allowed to.
+    /// Sends unavailable presence to those of `contacts` that see `session`, but are no longer allowed to.
     pub(crate) fn hide_from(&self, session: &BoundSession, contacts: &[Jid]) {
         let account = session.jid.bare();
         let has_moved = session.row().flags & CONTINUED != 0;
-        // the lock keeps the answer to a later probe behind the farewell
+        // the lock keeps the answer to a later probe behind the unavailable presence
         let mut sent = session.sent_presence();
         if sent.last.is_none() {
             return;
