@@ -8,8 +8,8 @@ use jabiru_cluster::services::appended;
 use jabiru_session_manager::session::SessionNumber;
 use serde::{Deserialize, Serialize};
 
-/// A node's report to a returning node. The `unused_` fields are always empty, and stay only because nodes of
-/// version 0.3.0 expect them in the encoding.
+/// What a node tells a node that it had given up, when that node is back. The `unused_` fields are always
+/// empty, and stay only because nodes of version 0.3.0 expect them in the encoding.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MissedReport {
     pub(crate) unused_accounts: Vec<(u64, (u8, Vec<u64>))>,

@@ -15,17 +15,17 @@ use tokio::sync::oneshot;
 pub use crate::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use crate::extension::{Modules, RouterHandle};
 
-/// If at most this many accounts have ended, `named_in` looks each one up by its key. If more have ended, it
-/// reads all of the owner's rows in the table instead. This is an unmeasured default.
+/// If at most this many accounts were removed, `named_in` looks each one up by its key. Otherwise it reads
+/// all of the owner's rows in the table instead. This is an unmeasured default.
 const LOOKUPS_MAX: usize = 8;
 
-/// Maximum number of accounts or rooms that a listener changes at a time. Further ones wait. This
-/// is an unmeasured default, enough for changes to share commits.
+/// Maximum number of accounts or rooms that one cleanup after a removal changes at a time. Further ones wait.
+/// This is an unmeasured default, enough for changes to share commits.
 const PARALLEL_CHANGES_MAX: usize = 64;
 
 impl EndedAccounts {
-    /// Returns those of `accounts` that have ended, and whose names no new account has taken. A listener
-    /// calls this right before it deletes data, so that a late cleanup does not delete a new account's data.
+    /// Returns those of `accounts` that were removed, and whose names no new account has taken. Call this
+    /// right before deleting data, so that a late cleanup does not delete a new account's data.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -45,7 +45,7 @@ impl EndedAccounts {
         Ok(unused)
     }
 
-    /// The ended accounts for which `owner` has a row in `table`.
+    /// Those of the removed accounts for which `owner` has a row in `table`.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -67,17 +67,17 @@ impl EndedAccounts {
         Ok(named)
     }
 
-    /// The accounts that have ended.
+    /// The removed accounts.
     pub fn accounts(&self) -> impl ExactSizeIterator<Item = &BareJid> {
         self.0.keys()
     }
 
-    /// The addresses of the ended accounts as strings, to search the store for rows that refer to them.
+    /// The addresses of the removed accounts as strings, to search the store for rows that refer to them.
     pub fn names(&self) -> Vec<&str> {
         self.accounts().map(BareJid::as_str).collect()
     }
 
-    /// Whether this account has ended.
+    /// Whether `account` is one of the removed accounts.
     pub fn contains(&self, account: &BareJid) -> bool {
         self.0.contains_key(account)
     }
@@ -93,7 +93,7 @@ pub async fn search<T: Send + 'static>(
     Ok(spawn_blocking(search).await.map_err(|_| aborted())??)
 }
 
-/// Returns the existing accounts that have a row whose key ends in an ended account, and for which
+/// Returns the existing accounts that have a row whose key ends in a removed account's address, and for which
 /// `is_holder` is true.
 ///
 /// # Errors
@@ -116,10 +116,10 @@ pub async fn find_holders(
     .await
 }
 
-/// Runs `change` for each holder, in the holder's queue, and waits for all of them.
+/// Runs `change` for each account in `holders`, in its account queue, and waits for all of them.
 ///
 /// # Errors
-/// The first error. The other holders are changed all the same.
+/// The first error. The other accounts are changed all the same.
 pub async fn change_holders<F>(
     router: &Arc<dyn RouterHandle>,
     holders: impl IntoIterator<Item = BareJid>,

@@ -1,5 +1,5 @@
-//! Handles stanzas from clients of this node: sends carbon copies, archives messages, and passes on
-//! requests to the client's own account. `router/lib.rs` routes all other stanzas.
+//! Handles stanzas from clients of this node: sends carbon copies, archives messages, and passes on requests
+//! to the client's own account. `router/lib.rs` routes all other stanzas.
 
 use std::sync::Arc;
 

@@ -10,11 +10,11 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
-/// This node begins a barrier after reading this many XML elements from its clients. A slow barrier counts as
-/// a lag only if they have sent as many again meanwhile. Unmeasured default.
+/// This node begins a barrier after reading this many XML elements from its clients. A slow barrier shows
+/// overload only if they have sent as many again meanwhile. Unmeasured default.
 const ELEMENTS_MAX: u64 = 1_024;
 
-/// A barrier that takes longer than this shows a lag. Unmeasured default: more than a round trip.
+/// A barrier that takes longer shows that other nodes are behind. Unmeasured default: more than a round trip.
 const BARRIER_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// How far the cluster is behind the clients of this node.

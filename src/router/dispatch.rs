@@ -204,8 +204,8 @@ impl Router {
     /// `dedup_id` is the deduplication id of the original message. The copies get an id that is derived from
     /// it. So if the original is sent again, no session gets its copy twice.
     ///
-    /// `token` is a share of the original's token. Both it and `receipt` are kept until each copy is on a
-    /// second node: the backup node for a session of this node, or else the session's own node.
+    /// `token` is a share of the original's token; `receipt` delays the sender's acknowledgement. Both are
+    /// kept until each copy is on a second node: the session's own node, or a local session's backup node.
     pub(super) fn deliver_copies(
         &self,
         copies: Vec<Effect>,
@@ -386,7 +386,7 @@ impl Router {
         let outcome = match sessions.write_to(session, OutboxItem { bytes, token, class }, dedup_id)
         {
             Err(SessionWriteError::SessionEnded(mut item)) => {
-                // the sender's token goes on with the message, so that a later refusal reaches the sender
+                // gives the message its sender's token back, so that the sender learns if rerouting fails
                 if let Some(Duty::Mirrored(duty)) = item.token.duty() {
                     let sender = duty.take_sender();
                     std::mem::replace(&mut item.token, sender).forwarded();

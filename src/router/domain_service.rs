@@ -137,7 +137,7 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     }
 
     /// Called in a merge, before an adopted session passes its `queue` (in order) to the session that has
-    /// won. The service removes presence that might be true only on this side of the split.
+    /// won. The service removes presence that might have been true only on this side of the split.
     /// [`Self::catch_up`] later sends the correct presence.
     fn take_doubtful_presence(
         &self,
@@ -179,8 +179,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns the rooms of this service to which `accounts` are subscribed, so that they get messages
-    /// without joining. The list may be too long: [`Self::archive_readers`] says who really gets them.
+    /// Returns the rooms of this service whose messages `accounts` get by subscription, without joining. The
+    /// list may include further rooms: [`Self::archive_readers`] says who really gets them.
     fn subscribed_rooms<'a>(
         &'a self,
         accounts: &'a [&'a str],

@@ -141,7 +141,7 @@ pub enum EnvelopeCommand {
     },
     /// Like [`Self::Sessions`], for an unarchived message with text. The envelope is acknowledged only when a
     /// client or the mailbox has the message. So that the sender need not wait that long, the receiving node
-    /// sends a receipt when the sessions' copies have the message.
+    /// confirms separately when the sessions' copies have the message.
     Unarchived(SessionRefs),
 }
 
@@ -241,8 +241,8 @@ pub(super) enum SafeWhen {
     /// that node might first wait for a client.
     #[default]
     Received,
-    /// The copies of the recipient sessions have the message, as the receiving node has confirmed by an
-    /// acknowledgement or a receipt. The sender then does not wait for other clients that get the message.
+    /// The copies of the recipient sessions have the message, as the receiving node has confirmed, with or
+    /// before its acknowledgement. The sender then does not wait for other clients that get the message.
     Mirrored,
     /// The message goes to the offline store, and the receiving node has acknowledged the envelope.
     Processed,
@@ -276,8 +276,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
-        // The receiving node has the message, but is in the same zone as this node. That is enough if a third
-        // node sent the message here: that node keeps it until a node outside its own zone has it.
+        // The receiving node has the message, but is in the same zone as this node. That is safe enough if a
+        // third node sent the message here: that node keeps it until a node outside its own zone has it.
         if self.safe_when == SafeWhen::Received
             && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..)))
         {
@@ -322,7 +322,7 @@ impl StanzaEnvelopeToken {
         Self::with_receipt(token, time, transit, Transit::default(), SafeWhen::Received)
     }
 
-    /// Like [`Self::with_time`], for a message whose sender waits for `receipt`.
+    /// Like [`Self::with_time`], and keeps `receipt`, which delays the sender's acknowledgement.
     pub(super) fn with_receipt(
         token: DeliveryToken,
         time: u64,

@@ -58,11 +58,11 @@ fn finishing(
     (Transit::of(guard), finished)
 }
 
-/// The changes of lost nodes that this node is finishing.
+/// The roster changes that lost nodes had stored but not announced, and that this node is announcing now.
 type Running = Arc<Mutex<Vec<UnfinishedChange>>>;
 
-/// Searches for interrupted changes whenever a node joins or leaves, or a row that marks a change as
-/// unfinished arrives. Runs forever.
+/// Searches for roster changes that a lost node has stored but not announced, whenever a node joins or
+/// leaves, or a row that marks a change as unfinished arrives. Runs forever.
 pub async fn finish_interrupted_changes(router: Arc<Router>) {
     let has_rows = Arc::new(Notify::new());
     let modules = &router.modules;
@@ -178,7 +178,7 @@ async fn announce(
     Ok(state)
 }
 
-/// Delivers the subscription request of `contact` to the available sessions, unless answered or blocked.
+/// Delivers the pending subscription request of `contact`, unless it is blocked, to the available sessions.
 fn show_request(router: &Router, account: &BareJid, contact: &Contact, transit: &Transit) {
     if let Some(stored) = &contact.subscription.request
         && let Ok(request) = Stanza::parse_bytes(stored.clone())

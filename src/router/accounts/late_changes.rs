@@ -9,13 +9,13 @@ use crate::Router;
 use crate::extension::{LateCheck, Modules};
 use crate::im::roster::{looks_different, push};
 
-/// Pushes the late changes of rosters and of extensions' data to clients. Runs forever.
+/// Pushes the changes of accounts' data that were committed after their request had failed. Runs forever.
 pub async fn push_late_changes(router: Arc<Router>) {
     tokio::join!(check_rosters(&router), check_for_extensions(&router));
 }
 
-/// Pushes the roster changes that were committed late. Otherwise a client would never get such a change: the
-/// next push gives it a roster version that includes the change, so it would not fetch the roster again.
+/// Pushes the roster changes that were committed after their request had failed. Otherwise a client would
+/// never get them: the roster version of the next push includes them, so it would not fetch the roster again.
 async fn check_rosters(router: &Arc<Router>) {
     let unanswered = &router.modules.contacts.unanswered;
     loop {

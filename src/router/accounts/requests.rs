@@ -77,7 +77,7 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
 async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, StoreError> {
     let modules = &router.modules;
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
-    // a sender on another server has no row here that would tell, so assume that the change is unfinished
+    // only a local sender has a row that marks its change as unfinished, so assume the worst for others
     if !modules.serves(from.domain()) {
         return Ok(true);
     }
@@ -88,8 +88,8 @@ async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, Sto
 /// The state that a stanza which changes an account passes on to the effects of the change, such as pushes.
 #[derive(Debug, Default)]
 struct Cause {
-    /// Keeps the asking stanza unacknowledged until the effects have left this node. If this node is lost
-    /// before that, the stanza is handled again.
+    /// Keeps the stanza that asks for the change unacknowledged until the effects have left this node. If
+    /// this node is lost before that, the stanza is handled again.
     transit: Transit,
     is_repeated: bool,
     /// The node that has forwarded the stanza here. `None` if the stanza entered the cluster at this node.
@@ -128,7 +128,7 @@ impl Cause {
         RouteContext {
             token,
             transit,
-            // the contact's roster might have this change already, if the lost node was its home node too
+            // a lost node that was home node of both accounts might have changed the contact's roster too
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
         }
@@ -363,8 +363,8 @@ impl Router {
         DeliveryToken::default().with_transit(Transit::of(guard))
     }
 
-    /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
-    /// delivered when the job finishes. Its sender pays for the rows that the job writes.
+    /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as delivered when
+    /// the job finishes. The rows that the job writes count towards its sender's quota.
     ///
     /// If the job is aborted, for example by a panic, the delivery token in `context` is dropped,
     /// so the stanza is handled again. If `context` has no delivery token, the sender of a request

@@ -45,17 +45,17 @@ use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::EnvelopeCommand;
 use crate::extension::Modules;
 
-/// Sends a returning node the report on its absence, which lists its sessions that were adopted.
+/// Tells a node that is back that this node had given it up, and which of its sessions were adopted.
 const MISSED: Service<MissedReport, ()> =
     Service::new(131, "what the sessions of a node have missed", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10))
         .repeatable();
 
-/// Pause before a report is sent again to a member that cannot be reached yet. Also the pause between two
-/// checks for other sessions with the same address.
+/// Pause before a `MissedReport` is sent again to a member that cannot be reached yet. Also the pause between
+/// two checks for other sessions with the same address.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// For how long this node keeps a backlog of events for an absent node. This is an unmeasured default.
+/// For how long this node keeps the events that an absent node's sessions miss. Unmeasured default.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Maximum size of the events that are kept for an absent node. Further ones are dropped. Unmeasured default.
@@ -65,8 +65,8 @@ const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// with the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
 
-/// Maximum size of [`Absences::waiting_clients`]. A room may drop the requests that further clients had sent
-/// before this node froze, because it cannot see that they still wait. This is an unmeasured default.
+/// Maximum size of [`Absences::waiting_clients`]. A client that does not fit is not known to wait for
+/// answers, so a room may drop the requests that it had sent before this node froze. An unmeasured default.
 const WAITING_CLIENTS_MAX: usize = 1_024;
 
 /// How long a session waits for its merge. A merge takes a few round trips. This is an
@@ -93,16 +93,16 @@ pub struct Absences {
     by_node: RwLock<HashMap<NodeId, Absence>>,
     /// The members at the latest call of [`Self::members_changed`].
     members: RwLock<Arc<ClusterMembers>>,
-    /// Number of members whose report may be on its way.
+    /// Number of pending waits for a `MissedReport`, which a node sends if it had given this node up.
     unreported_count: watch::Sender<usize>,
-    /// After each report, this node runs a barrier with all nodes, to be sure that it has their reports too.
-    /// These are the unfinished barriers, by the number of the report. `None` if a barrier has not begun.
+    /// After each `MissedReport`, this node runs a barrier with all nodes, so that theirs have arrived too.
+    /// These are the unfinished barriers, by `report_count` at their start. `None` if one has not begun.
     returns: Mutex<BTreeMap<usize, Option<BarrierRound>>>,
-    /// The number of reports that this node has received since it started.
+    /// How often other nodes have reported that they had given this node up.
     report_count: AtomicUsize,
-    /// When the latest report of each node has arrived. An entry is kept for [`RECORD_TIME_MAX`].
+    /// When each node last reported that it had given this node up. Kept for [`RECORD_TIME_MAX`].
     reported_at: Mutex<HashMap<NodeId, Instant>>,
-    /// The clients whose streams have left this node with open requests since the latest report.
+    /// The clients whose streams have left this node with open requests since the last `MissedReport`.
     waiting_clients: Mutex<BTreeSet<Jid>>,
     /// This node's sessions, with their bind stamps, whose clients have reportedly logged out elsewhere.
     logged_out: Mutex<BTreeMap<SessionNumber, u64>>,
@@ -202,7 +202,7 @@ impl Absences {
         self.by_node.read().get(&node).is_some_and(|absence| absence.adopted.contains(&number))
     }
 
-    /// If `returned` is a PEP event that a lost node has not acknowledged, adds it to that node's backlog.
+    /// If `returned` is a PEP event that a lost node has not acknowledged, keeps it until that node is back.
     pub(crate) fn note_undelivered(&self, returned: &ReturnedEnvelope) {
         if matches!(returned.header.command, EnvelopeCommand::PepEvent { .. })
             && let Ok(Stanza { from: Some(account), .. }) =
@@ -213,12 +213,12 @@ impl Absences {
         }
     }
 
-    /// Whether this node keeps a backlog for any absent node.
+    /// Whether this node keeps missed events for any absent node.
     pub fn is_recording(&self) -> bool {
         !self.nodes().is_empty()
     }
 
-    /// The absent nodes for which this node still keeps a backlog.
+    /// The absent nodes for which this node still keeps the events that their sessions miss.
     pub fn nodes(&self) -> Vec<NodeId> {
         let by_node = self.by_node.read();
         by_node.iter().filter(|(_, one)| one.backlog.is_some()).map(|(node, _)| *node).collect()
@@ -234,7 +234,7 @@ impl Absences {
         self.nodes().into_iter().filter(|node| members.is_silent(*node)).collect()
     }
 
-    /// Keeps an envelope until `node` is back, unless its backlog is full.
+    /// Keeps an envelope until `node` is back, unless that would exceed `BACKLOG_BYTES_MAX`.
     pub fn keep_if_small(&self, node: NodeId, envelope: Bytes) {
         let mut by_node = self.by_node.write();
         let Some(absence) = by_node.get_mut(&node) else { return };
@@ -247,13 +247,13 @@ impl Absences {
         }
     }
 
-    /// Sends a report to each node that is back, and waits for the reports of the nodes that may have given
+    /// Sends a `MissedReport` to each node that is back, and waits for one from each node that may have given
     /// this node up. Must be called in order with the events of the cluster.
     pub(crate) fn members_changed(self: &Arc<Self>, members: &Arc<ClusterMembers>) {
         let former = std::mem::replace(&mut *self.members.write(), Arc::clone(members));
         for member in members.others() {
             let node = member.node.id;
-            // the node's unacknowledged PEP events may still be parked, so add them to its backlog first
+            // the node's unacknowledged PEP events may still be parked: add them to the events kept for it
             self.router.adoption.for_each_parked(node, |parked| self.note_undelivered(parked));
             let absence = self.by_node.write().remove(&node);
             let is_met_again =
@@ -278,8 +278,8 @@ impl Absences {
         self.by_node.write().retain(|_, one| !one.name.as_ref().is_some_and(is_restarted));
     }
 
-    /// Makes all sessions hold back new stanzas until the report of `node` has arrived, if it sends one. With
-    /// `None`, the sessions wait for the reports of all members.
+    /// Makes all sessions hold back new stanzas until `node` has reported which of them were adopted, if it
+    /// had given this node up. With `None`, the sessions wait for the reports of all nodes.
     fn hold_until_reported(self: &Arc<Self>, node: Option<NodeId>) {
         let sessions = self.modules.sessions.all_local().into_iter();
         let affected =
@@ -344,13 +344,13 @@ impl Absences {
         self.waiting_clients.lock().contains(jid)
     }
 
-    /// Waits until this node has the report of each node that may have taken it for lost.
+    /// Waits until each node that had given this node up has reported which sessions were adopted meanwhile.
     pub async fn wait_for_reports(&self) {
         let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
     }
 
-    /// Waits until the session `number` is merged or ended, if a report demands a merge. Returns whether a
-    /// merge was demanded.
+    /// If the session `number` must be merged with the other session of its fork, waits until it is merged or
+    /// ended, and returns `true`.
     pub async fn wait_for_merge(&self, number: SessionNumber) -> bool {
         let session =
             self.modules.sessions.local(number).filter(|session| session.stream.awaits_merge());
@@ -385,8 +385,8 @@ impl Absences {
         let _ = timeout(MERGE_TIME_MAX, alone).await;
     }
 
-    /// The absent nodes that may come back with a report on the session `number`. `None` if the session must
-    /// not move now, because a report or a merge is due.
+    /// The absent nodes that may come back and report that the session `number` was adopted. `None` if the
+    /// session must not move to another node now, because such a report or a merge is due.
     pub fn unreported_nodes(&self, number: SessionNumber) -> Option<Vec<NodeId>> {
         let members = self.modules.cluster.members();
         let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
@@ -397,7 +397,7 @@ impl Absences {
     }
 
     /// Whether all `nodes` are absent for this node too. If one is already back, a session that moves here
-    /// would miss that node's report.
+    /// would miss that node's report on which sessions were adopted.
     pub async fn are_absent(&self, nodes: &[NodeId]) -> bool {
         for node in nodes {
             // this node may be about to notice the loss
@@ -442,7 +442,7 @@ impl Absences {
             logged_out.retain(|number, _| self.modules.sessions.local(*number).is_some());
         }
         self.backups.begin_anew(from);
-        // waits for the reports of all members: a node that was frozen does not know which of them gave it up
+        // a node that was frozen does not know which nodes gave it up, so it waits for word from all
         self.hold_until_reported(None);
         self.router.catch_up.hold_messages();
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
@@ -528,7 +528,7 @@ impl Absences {
     }
 
     /// Completes if the session that was adopted from the copy of `session` has ended, so that no merge will
-    /// come. All sessions of one report share `has_rows`, so that this node waits only once for the other
+    /// come. Sessions that wait together share `has_rows`, so that this node waits only once for the other
     /// nodes' rows in the session table.
     async fn wait_until_unrivalled(
         &self,
@@ -578,8 +578,8 @@ impl Absences {
         }
     }
 
-    /// Ends a session without writing its queue to the client, which would otherwise skip the older stanzas
-    /// that the session has missed. Returns `false` if the session has ended or was handed over already.
+    /// Ends a session that has missed stanzas. Its queue is not written: after getting these newer stanzas,
+    /// the client would skip the missed ones. Returns `false` if it was already ended or handed over.
     pub fn end(&self, session: &BoundSession) -> bool {
         if session.stream.is_handed_over() || self.modules.sessions.local(session.number).is_none()
         {

@@ -54,9 +54,9 @@ fn is_urgent(stanza: &[u8]) -> bool {
 }
 
 impl Adoption {
-    /// Starts tasks that move an account in `turns` to the front when it gets a message. After each turn, the
-    /// caller must signal the returned channel, which starts a search of the parked envelopes for such
-    /// messages. If the channel is full, a search is already due.
+    /// Starts tasks that move an account in `turns` to the front when it gets a message. After adopting each
+    /// batch of sessions, the caller must signal the returned channel, which starts a search of the parked
+    /// envelopes for such messages. If the channel is full, a search is already due.
     pub(super) fn watch_for_messages(
         self: &Arc<Self>,
         lost: NodeId,
@@ -68,8 +68,8 @@ impl Adoption {
         let addressees = Arc::new(Addressees { without_message, with_message });
         let _ = loss.addressees.set(Arc::clone(&addressees));
         let this = Arc::clone(self);
-        // Asks for at most one turn's worth of accounts at a time, so that a waiting client is delayed by at
-        // most one turn. The channel closes when the loss is settled.
+        // Moves at most one batch of accounts to the front at a time, so that a client that asks to resume
+        // waits for at most one batch. The channel closes when the adoption is complete.
         spawn(async move {
             let mut accounts: Vec<Box<str>> = Vec::new();
             while queue.recv_many(&mut accounts, TURN_SESSIONS).await > 0 {
@@ -85,7 +85,7 @@ impl Adoption {
         turn_end
     }
 
-    /// After each turn, searches the newly parked envelopes of all nodes for accounts with a message.
+    /// After each batch of adoptions, searches all nodes' newly parked envelopes for accounts with a message.
     async fn search_parked(
         self: Arc<Self>,
         lost: NodeId,
@@ -107,7 +107,7 @@ impl Adoption {
         }
     }
 
-    /// Lets the account of `session` be adopted first if `stanza` is urgent. Call this for each new stanza.
+    /// Lets the account of `session` be adopted first if `is_urgent` accepts `stanza`. Call for each stanza.
     pub(crate) fn note_new_stanza(&self, session: &BoundSession, stanza: &[u8]) {
         if session.stream.is_being_adopted() && is_urgent(stanza) {
             for addressees in self.losses.lock().values().filter_map(|loss| loss.addressees.get()) {

@@ -13,7 +13,7 @@ use jabiru_session_manager::stream_orders::AdoptedSessions;
 #[derive(Debug, Default)]
 pub(super) struct Adoptees {
     pub(super) all: AdoptedSessions,
-    /// The sessions that were released ahead of the rest, because their clients were waiting.
+    /// The sessions whose adoption was completed early, because their clients were waiting.
     ahead: HashSet<SessionNumber>,
     /// The envelopes that sessions in `ahead` have already got, as pairs of session and envelope hash.
     written: HashSet<(SessionNumber, u64)>,
@@ -28,7 +28,7 @@ pub(super) struct Recipients {
     choice: Choice,
 }
 
-/// Selects the recipients by the numbers that their sessions have on this node.
+/// Selects adopted sessions by the numbers that they have on this node.
 #[derive(Debug)]
 enum Choice {
     Only(HashSet<SessionNumber>),
@@ -52,7 +52,7 @@ impl Recipients {
 }
 
 impl Adoptees {
-    /// Those of the sessions `numbers` that can still be released ahead of the rest.
+    /// Those of the sessions `numbers` whose adoption can still be completed ahead of the rest.
     pub(super) fn unreleased(&self, numbers: &[SessionNumber]) -> AdoptedSessions {
         let sessions = numbers.iter().filter_map(|number| self.all.get_key_value(number));
         sessions
@@ -62,7 +62,7 @@ impl Adoptees {
             .collect()
     }
 
-    /// Marks the [`Self::unreleased`] sessions as released ahead, and returns them.
+    /// Adds the [`Self::unreleased`] sessions to `ahead`, and returns them.
     pub(super) fn take_ahead(&mut self, numbers: &[SessionNumber]) -> Arc<Recipients> {
         let sessions = self.unreleased(numbers);
         self.ahead.extend(sessions.keys());
@@ -78,7 +78,7 @@ impl Adoptees {
         self.ahead.contains(&number) && self.written.contains(&(number, stable_hash(envelope)))
     }
 
-    /// The sessions that were not released ahead. To be called only when all sessions are adopted.
+    /// The sessions that are not in `ahead`. To be called only when all sessions are adopted.
     pub(super) fn rest(&mut self, lost: NodeId) -> Arc<Recipients> {
         Arc::clone(self.rest.get_or_insert_with(|| {
             let mut sessions = self.all.clone();

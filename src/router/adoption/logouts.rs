@@ -20,7 +20,7 @@ pub(super) struct Logouts(BTreeMap<Box<str>, AbsentSession>);
 struct AbsentSession {
     number: SessionNumber,
     bound: u64,
-    /// The lowest bind stamp that the client's latest session can have. Rows with a lower stamp are ignored.
+    /// The lowest bind stamp that counts as a later session of this client. Rows below it are ignored.
     latest: u64,
     has_logged_out: bool,
 }

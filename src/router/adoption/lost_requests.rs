@@ -20,9 +20,9 @@ use jabiru_xmpp::stanza::Stanza;
 use super::Adoption;
 
 impl Adoption {
-    /// Fails the open requests of `session` that a lost node has received. To be called before a successor
-    /// takes the stream, except in a merge. An adopted session must not fail its requests earlier, because
-    /// its original may come back, keep the client, and answer them.
+    /// Sends errors for the unanswered IQs of `session` that a lost node has received. To be called before a
+    /// successor takes the stream, except in a merge. An adopted session must not send them earlier, because
+    /// the lost node may come back, keep the client, and answer the IQs.
     pub fn hand_requests_over(&self, session: &BoundSession) {
         let is_adopted = session.stream.adoption().is_some();
         for request in self.open_requests(session) {
@@ -34,7 +34,7 @@ impl Adoption {
         }
     }
 
-    /// Fails the open requests that `lost` had received from clients whose streams have since moved here.
+    /// Sends errors for the unanswered IQs that `lost` had got from clients whose streams have moved here.
     pub(super) fn fail_inherited_requests(self: &Arc<Self>, lost: NodeId) {
         for session in self.modules.sessions.all_local() {
             if !self.open_requests(&session).iter().any(|request| request.node == lost) {

@@ -56,7 +56,7 @@ fn named_sessions(command: &EnvelopeCommand, node: NodeId) -> Option<Vec<Session
     }
 }
 
-/// A clone of the token of a room's envelope, completed on drop. The token ends with its last clone.
+/// Holds a clone of the token of a room's envelope, and completes that clone when it is dropped.
 struct RoomReceipt(EnvelopeToken);
 
 impl Drop for RoomReceipt {
@@ -103,8 +103,8 @@ impl Adoption {
         None
     }
 
-    /// Sends a message that a lost node has not acknowledged to the [`Self::originals`] of its recipients.
-    /// Routing it again is not enough: routing drops carbon copies, and messages that another device has got.
+    /// If a lost node has not acknowledged a message for sessions that it had adopted, sends it to their
+    /// [`Self::originals`]. Routing it again would drop carbon copies, and messages that another device has.
     fn send_to_originals(&self, returned: &ReturnedEnvelope) {
         let EnvelopeCommand::Sessions(all) = &returned.header.command else { return };
         if returned.header.dedup_id.is_none() || !StanzaClass::of(&returned.content).is_message() {
@@ -146,7 +146,8 @@ impl Adoption {
         self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
     }
 
-    /// Passes an envelope for the node `lost` on to the node `to`. Holds `receipt` until two nodes have it.
+    /// Passes an envelope for the node `lost` on to the node `to`. Keeps `receipt`, which delays the sender's
+    /// acknowledgement, until two nodes have the envelope.
     fn send_missed(
         &self,
         to: NodeId,
@@ -163,7 +164,7 @@ impl Adoption {
             return;
         }
         let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
-        // do not wait for the adopted session's copy, because that copy is made only after these envelopes
+        // do not wait for the adopted session's copy: it is made only after the parked envelopes arrive
         let token = StanzaEnvelopeToken::with_receipt(
             token,
             0,

@@ -97,8 +97,8 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(15);
 /// takes less than a second, and Smack waits 5 s for an answer. This is an unmeasured default.
 const NOTICE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How often a request is sent to a node that does not answer within `STEP_TIME_MAX`, for example because it
-/// adopts very many sessions. An adopted session waits long enough for all tries of two such requests.
+/// Maximum tries of a request to a node that does not answer within `STEP_TIME_MAX`, as when it adopts very
+/// many sessions. An adopted session waits long enough for all tries of `ADOPTED` and `AWAIT_MISSED`.
 const STEP_TRIES_MAX: usize = 8;
 
 /// Maximum number of envelopes that are parked for one lost node: as many as the send queue to a node holds.
@@ -109,7 +109,7 @@ const PARKED_MAX: usize = 262_144;
 /// silence, but the usual gap between two heartbeats and one timer tick already use up part of that time.
 const SHORT_STALL_MILLIS_MAX: u64 = 425;
 
-/// Carries out the steps at the top of this file for each lost node.
+/// Continues the resumable sessions of lost nodes, in the steps at the top of this file.
 #[derive(Debug)]
 pub struct Adoption {
     router: RouterRef,
@@ -119,23 +119,23 @@ pub struct Adoption {
     /// Tracks absent nodes, and what their sessions miss until the nodes are back.
     pub absences: Arc<Absences>,
     losses: Mutex<HashMap<NodeId, Arc<Loss>>>,
-    /// The recently lost nodes. An entry stays after the loss is settled here, because other nodes may not
-    /// have noticed the loss yet.
+    /// The recently lost nodes. An entry stays after this node has finished the adoption, because other nodes
+    /// may not have noticed the loss yet.
     lately_lost: Mutex<Vec<(NodeId, Instant)>>,
 }
 
-/// The state of the adoption for one lost node. The loss is "settled" when all steps are done.
+/// The state of the adoption of one lost node's sessions.
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
     /// Whether this node noticed the loss right after a standstill, so that its copies may be outdated.
     is_after_standstill: bool,
     adoptees: Mutex<Adoptees>,
-    /// The accounts to adopt in the next turn, because a client asks to resume or a message waits for them.
+    /// The accounts to adopt next, because a client asks to resume or a message waits for them.
     wishes: mpsc::UnboundedSender<Wish>,
-    /// Finds the accounts for which a message waits. Set only if the adoption takes several turns.
+    /// Finds the accounts for which a message waits. Set only if the sessions are adopted in several batches.
     addressees: OnceLock<Arc<Addressees>>,
-    /// The sessions that `waiting_clients` releases next. Their rooms have been told of the adoption.
+    /// The sessions whose adoption `waiting_clients` completes next. Their rooms already know of it.
     announced: Mutex<Vec<SessionNumber>>,
     /// The parked envelopes of other nodes that `waiting_clients` has fetched.
     read_so_far: Arc<tokio::sync::Mutex<ParkedByNode>>,
@@ -162,7 +162,7 @@ enum Stage {
     Noticed,
     /// This node has made sessions from all its copies of the lost node's sessions.
     Adopted,
-    /// This node has passed on its last envelope, and no row of the lost node lingers.
+    /// This node has passed on its last parked envelope, and no row of the lost node lingers.
     Forwarded,
     /// This node has also forwarded all stanzas of the streams that it was handing over to the lost node.
     Drained,
@@ -262,9 +262,9 @@ impl Adoption {
             || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
     }
 
-    /// Maps the sessions that the lost `node` had itself adopted to their original sessions, if the
-    /// originals' node is back. The originals must get the messages for these sessions. Leaves out sessions
-    /// that were resumed or adopted again.
+    /// Maps each session that the lost `node` had adopted from a third node to its original session, if that
+    /// third node is back. The original must then get the session's messages. Leaves out sessions that were
+    /// resumed or adopted again.
     pub fn originals(&self, node: NodeId) -> Arc<HashMap<SessionNumber, SessionRef>> {
         let loss = self.loss_of(node);
         let adopters = loss.as_ref().and_then(|loss| loss.adopters.get());
@@ -287,8 +287,8 @@ impl Adoption {
         is_adopting
     }
 
-    /// Waits until all nodes have noticed the recent losses of nodes, including any loss of an `unanswered`
-    /// node. Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
+    /// Waits until all nodes have noticed the recent losses of nodes, after checking whether the `unanswered`
+    /// nodes are lost too. Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
     pub async fn wait_until_losses_are_noticed(&self, unanswered: &[NodeId]) -> bool {
         let noticed = async {
             for &node in unanswered {
@@ -355,7 +355,7 @@ impl Adoption {
         self.losses.lock().get(&node).cloned()
     }
 
-    /// Begins the steps at the top of this file. Must be called in order with the events of the cluster.
+    /// Begins the adoption of the sessions of `node`. Must be called in order with the events of the cluster.
     pub(crate) fn handle_lost_node(self: &Arc<Self>, node: NodeId) {
         let (wishes, wished) = mpsc::unbounded_channel();
         let loss = Arc::new(Loss {
@@ -375,9 +375,8 @@ impl Adoption {
         let was_given_up = self.was_given_up(node, loss.is_after_standstill);
         let mut current = self.loss_or(node, &loss);
         spawn(async move {
-            // If the node has come back and is lost again, first wait until its former loss is settled. That
-            // loss must stay registered until then, because other nodes wait for this node to reach its
-            // stages.
+            // If the node has come back and is lost again, first let the earlier adoption finish. Its `Loss`
+            // must stay registered until then, because other nodes wait for it to reach each `Stage`.
             while !Arc::ptr_eq(&current, &loss) {
                 current.reach(Stage::Settled).await;
                 current = this.loss_or(node, &loss);
@@ -406,8 +405,8 @@ impl Adoption {
         let is_returning = self.absences.is_returning_to(node);
         let former = self.modules.cluster.members();
         async move {
-            // after a standstill, wait for reports that this node was given up, unless `node` counts as
-            // silent: by then, such reports have already arrived
+            // After a standstill, wait for other nodes to report that they had given this node up. If `node`
+            // counts as silent, noticing its loss took so long that such reports have arrived.
             if is_returning || !is_after_standstill || former.is_silent(node) {
                 return is_returning;
             }
@@ -427,7 +426,7 @@ impl Adoption {
         })
     }
 
-    /// Returns the unsettled loss of `node`. If there is none, registers `next` as that loss.
+    /// Returns the `Loss` of `node` that is still being handled. If there is none, registers `next`.
     fn loss_or(&self, node: NodeId, next: &Arc<Loss>) -> Arc<Loss> {
         Arc::clone(self.losses.lock().entry(node).or_insert_with(|| Arc::clone(next)))
     }
@@ -550,7 +549,7 @@ impl Adoption {
         }
         let this = Arc::clone(self);
         let loss = Arc::downgrade(loss);
-        // until the loss is settled and the channel closes, release sessions whose clients ask to resume
+        // until the adoption ends and closes the channel, completes it early for clients that ask to resume
         spawn(async move {
             while let Some(wish) = wishes.recv().await
                 && let Some(loss) = loss.upgrade()

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::stream_orders::LostSessions;
 
-/// Number of sessions in a turn, unless more clients wait. This is an unmeasured default.
+/// Number of sessions that are adopted in one batch, unless more clients wait. This is an unmeasured default.
 pub(super) const TURN_SESSIONS: usize = 256;
 
 /// The sessions to adopt, by account.
@@ -40,7 +40,7 @@ impl Turns {
         self.waiting.is_empty()
     }
 
-    /// Takes the sessions for the next turn: those of the `wanted` accounts, then others until it is full.
+    /// Takes the next batch to adopt: the sessions of the `wanted` accounts, then others until it is full.
     pub(super) fn take(&mut self, wanted: &[Box<str>]) -> LostSessions {
         let wanted = wanted.iter().filter_map(|account| self.waiting.remove(account));
         let mut turn: LostSessions = wanted.flatten().collect();

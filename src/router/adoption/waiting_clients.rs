@@ -42,8 +42,8 @@ impl Adoption {
         (successors, envelopes.await.flatten().unwrap_or_default())
     }
 
-    /// Releases the adopted sessions that had these `numbers` on the node `lost`. If this fails, they are
-    /// released later, with all other sessions of that node.
+    /// Completes the adoption of the sessions that had these `numbers` on the node `lost`. If this fails, it
+    /// is completed later, together with that of all other sessions of that node.
     pub(super) async fn release_ahead(
         self: Arc<Self>,
         lost: NodeId,
@@ -70,7 +70,7 @@ impl Adoption {
         }
         for (node, call) in calls {
             let Ok((successors, envelopes)) = call.await else {
-                // skip `node` if it is lost too; otherwise its envelopes are missing, so release nothing
+                // skip `node` if it is lost too; otherwise give up, because its envelopes are missing
                 cluster.barrier_with(node).await;
                 if cluster.members().contains(node) {
                     return None;
@@ -85,7 +85,7 @@ impl Adoption {
         if cluster.members().contains(lost) {
             return None;
         }
-        // a session that still has a predecessor is not released ahead: until the predecessor's row stops
+        // a session that still has a predecessor must wait with the rest: until the predecessor's row stops
         // lingering, it is unknown which node has adopted the predecessor
         let sessions = loss.adoptees.lock().unreleased(&numbers);
         numbers.retain(|number| {

@@ -58,7 +58,7 @@ impl PostcardValue for Retraction {}
 #[derive(Debug)]
 pub struct RetractionSearch<'a, T> {
     owner: &'a BareJid,
-    /// The retractions whose message has not been found, by direction and target.
+    /// The retractions whose message has not been found, by the key from `direction` and the retracted id.
     open: HashMap<(String, String), Vec<T>>,
     /// The ids to which the added retractions refer, including those whose message was found.
     targets: HashSet<String>,

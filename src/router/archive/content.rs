@@ -1,4 +1,4 @@
-//! The rules for which messages are worth archiving. Pure functions.
+//! The rules for which messages are worth archiving. No I/O.
 
 use std::sync::LazyLock;
 

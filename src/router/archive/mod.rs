@@ -46,7 +46,6 @@ use crate::archive::rooms::{
     ArchivedRoomMessage, Clearing, Founder, RoomArchiveState, RoomReader, SenderVisibility, Sending,
 };
 
-/// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
 
 /// Text of the error for a message that is refused because too many messages are waiting to be written.
@@ -167,8 +166,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(PeriodPage::default())))
     }
 
-    /// Returns an outline of the latest messages in the archive of an account or, with `room`, of a room. The
-    /// outline has at least `contents_min` messages with content, if the latest 50,000 records have so many.
+    /// Describes the latest messages, without their texts, in the archive of an account or, with `room`, of a
+    /// room. Includes at least `contents_min` with content, if the latest 50,000 records have so many.
     fn outline<'a>(
         &'a self,
         owner: &'a BareJid,
@@ -179,7 +178,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(Outline::default())))
     }
 
-    /// Reads the full messages for these entries of an outline. A deleted message yields `None`.
+    /// Reads the full messages at these `places` of an `Outline`. A deleted message yields `None`.
     fn outlined_messages<'a>(
         &'a self,
         owner: &'a BareJid,
@@ -230,7 +229,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Raises the time of `sending`, if needed, so that it is not before that of any earlier message of
+    /// Raises the time in `sending`, if needed, so that it is not before that of any earlier message of
     /// `sender`. A room calls this for each message, in the order in which it handles them.
     fn order_in_room(&self, room: &BareJid, sender: &Jid, sending: Sending) -> Sending {
         let _ = (room, sender);
@@ -376,7 +375,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(()))
     }
 
-    /// Finds the message that clients know by `id`, with its other versions, in the archive of `owner`.
+    /// Finds the message that clients know by `id` in the archive of `owner`, with original and corrections.
     fn find_versions<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -386,9 +385,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Replaces all versions of `message` in an account's archive by tombstones that refer to `retraction`.
-    /// `message` can be from the archive of the other party. Returns `None` if this archive lacks the
-    /// message. Afterwards, the caller must call `Erasures::raise` to erase the other copies of the text.
+    /// Replaces `message` and its corrections in an account's archive by XEP-0424 tombstones that refer to
+    /// `retraction`. `message` can be from the archive of the other party. Returns `None` if this archive
+    /// lacks the message. The caller must then call `Erasures::raise` to erase the text elsewhere.
     fn remove_message<'a>(
         self: Arc<Self>,
         account: &'a BareJid,

@@ -64,7 +64,7 @@ pub struct OutlinedMessage {
 pub struct Outline {
     /// The messages, the oldest first, in parts that are shared with a cache.
     pub parts: Vec<Arc<[OutlinedMessage]>>,
-    /// Messages before this place have expired, even if `parts` still has them.
+    /// Messages with a lower archive id have expired, even if `parts` still has them.
     pub first: Option<ArchiveId>,
 }
 
@@ -79,13 +79,13 @@ impl OutlinedMessage {
 }
 
 impl MessageName {
-    /// The name for `id`.
+    /// Hashes `id`.
     pub fn of(id: &str) -> Self {
         Self(NonZeroU64::MIN | stable_hash(id.as_bytes()))
     }
 
-    /// The names by which other messages can refer to a message. The first is its `id`. The second is the id
-    /// of its call or file offer, or else its `<origin-id/>`.
+    /// The hashed ids by which other messages can refer to a message. The first is its `id`. The second is
+    /// the id of its call or file offer, or else its `<origin-id/>`.
     pub fn given(id: Option<&str>, children: &[View<'_>]) -> [Option<Self>; 2] {
         let call = children
             .iter()

@@ -49,7 +49,7 @@ impl Coverage {
         *self == Self::Whole
     }
 
-    /// The worse of two coverages. `Partial` is worse than `Reachable`.
+    /// The less complete of the two. `Partial` is worse than `Reachable`.
     #[must_use]
     pub fn least(self, other: Self) -> Self {
         if self == Self::Whole || other == Self::Partial { other } else { self }

@@ -11,23 +11,23 @@ use crate::archive::id::ArchiveId;
 /// protocol between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageVersions {
-    /// The message that was asked for. It may be a tombstone.
+    /// The message that was asked for. It may already be retracted.
     pub message: QueriedMessage,
-    /// The archive ids of the other versions that still have their content, the newest first.
+    /// The archive ids of its original and other corrections that still have content, newest first.
     pub others: Vec<String>,
     /// The ids that retractions in a chat must refer to: those of the original, and of `message` if it is a
     /// correction. An id is left out if its author has used it again for another message.
     pub names: Vec<String>,
 }
 
-/// A message that an account's archive has replaced by a tombstone.
+/// A message that an account's archive has replaced by an XEP-0424 tombstone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovedCopy {
     /// Its id in that archive.
     pub id: String,
-    /// `false` if it was a tombstone already.
+    /// `false` if its content had been removed before.
     pub had_content: bool,
-    /// The ids of all its versions in that archive.
+    /// The ids of the original and all its corrections in that archive.
     pub version_ids: Vec<String>,
     /// The ids by which a later correction would refer to the message.
     pub names: Vec<String>,

@@ -31,7 +31,7 @@ impl RoomArchiveState {
         }
     }
 
-    /// Moves the next position forward to the time `micros`, unless that is too far ahead to be a true time.
+    /// Advances the time of the next archive position to `micros`, unless that is implausibly far ahead.
     #[must_use]
     pub fn not_before(self, micros: u64) -> Self {
         let Self::On(position) = self else { return self };
@@ -76,7 +76,7 @@ pub struct Sending {
 
 impl Sending {
     /// The time in a message's id is at most this much earlier than the time of its position in the archive.
-    /// With a much larger gap, the archive would treat the message as displaced (`archive/store/record.rs`).
+    /// With a much larger gap, the archive would assume that a clock was ahead (`archive/store/record.rs`).
     pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
     /// A message that reaches its room within this time can be placed in the archive at the time in its id.
@@ -110,12 +110,13 @@ pub enum Clearing {
     Nothing,
 }
 
-/// Identifies the room that reads an archive, so that a namesake's private messages are not shown in it.
+/// Identifies the room that reads an archive, so that it does not show the messages of a namesake that is
+/// members-only or has a password.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RoomReader {
     /// The founder of the room.
     pub founder: Founder,
-    /// The tag that the room gives its private messages.
+    /// The number with which the room marks the archived messages that a namesake must not show.
     pub tag: Founder,
     /// Whether the room is neither members-only nor has a password.
     pub is_open: bool,
@@ -126,20 +127,20 @@ impl RoomReader {
     pub const ANY: Self = Self { founder: Founder::ANY, tag: Founder::ANY, is_open: false };
 }
 
-/// Stands for the first owner of a room. It distinguishes the members and the private messages of a room from
-/// those of a namesake, which another user has created on the other side of a network split.
+/// Stands for the first owner of a room. It distinguishes the members and the non-public messages of a room
+/// from those of a namesake, which another user has created on the other side of a network split.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Founder(pub u32);
 
 impl Founder {
     /// Matches every founder. Used for data that was imported or written by version 0.2.0, and for the
-    /// messages of an open room.
+    /// messages of a room that any user can join.
     pub const ANY: Self = Self(0);
 
     /// Marks a stored value that has a founder appended. No string or number in postcard ends in this byte.
     const END: u8 = 0xff;
 
-    /// The founder of a new room. It has 31 bits, so that it fits into the tag of an archived message.
+    /// The founder of a new room. It has 31 bits, so that it fits into `LoggedMessage::incarnation`.
     pub fn of(room: &BareJid, owner: Option<&BareJid>) -> Self {
         let names = format!("{room} {}", owner.map_or("", |owner| owner.as_str()));
         Self::hashed(names.as_bytes())

@@ -82,7 +82,7 @@ impl Router {
     }
 
     /// The sessions of `account` that must not get a repetition of its archived message `id`: those that were
-    /// bound after the message was archived. They could not recognise it, and would show it out of order.
+    /// bound after the message was archived. They would take it for new, and show it out of order.
     ///
     /// Leaving them out is safe, because the original was delivered when it was archived. If a node was lost
     /// since then, that delivery might have failed, so the result is empty. Other nodes might notice a loss

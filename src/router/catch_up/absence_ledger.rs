@@ -22,8 +22,8 @@ use crate::archive::period::Period;
 /// may have stopped reaching it by then.
 const SILENCE_MICROS: u64 = 10_000_000;
 
-/// The same margin for a node whose links were closed. It also covers the difference between clocks. This is
-/// an unmeasured default.
+/// Like `SILENCE_MICROS`, for a node whose links were closed. It also covers the difference between clocks.
+/// This is an unmeasured default.
 const SLACK_MICROS: u64 = 1_000_000;
 
 /// A lost node counts as silent if it was not heard for longer than this before its loss was noticed. Closed
@@ -37,7 +37,7 @@ const UNMERGED_MICROS_MAX: u64 = 10_000_000;
 /// is complete if this node dies. The end moves in growing steps, so a week takes about a hundred writes.
 const LEAD_MICROS: u64 = 2_000_000;
 
-/// Maximum number of absences, and of debts. The oldest are forgotten.
+/// Maximum length of `Ledger::absences` and of `Ledger::debts`. The oldest entries are forgotten.
 const ENTRIES_MAX: usize = 1_024;
 
 /// A time in which one process of this node has run without another node.
@@ -49,7 +49,7 @@ pub(super) struct Absence {
     pub(super) is_silent: bool,
     pub(super) period: Period,
     /// This node, and the nodes that were taking copies of its data when the absence began. Emptied once this
-    /// node and `node` have compared their absences. The entry then matters only for comparisons with others.
+    /// node and `node` have exchanged their lists of absences; only exchanges with others then use the entry.
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
@@ -61,13 +61,13 @@ pub(super) struct Absence {
     pub(super) is_abrupt: bool,
 }
 
-/// A period in which this node and `node` were apart.
+/// A period in which this node and `node` were apart, and whose stanzas sessions may have missed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Debt {
     pub(super) node: NodeName,
     pub(super) period: Period,
-    /// Whether sessions have caught up since `node` last arrived. The debt stays until this node also has the
-    /// log records of `node`.
+    /// Whether sessions have caught up since `node` last came back. The entry stays until this node also has
+    /// the log records of `node`.
     #[serde(skip)]
     pub(super) is_swept: bool,
     /// Whether the period is still growing, because the two nodes have just met. They count as apart until
@@ -81,7 +81,7 @@ pub(super) struct Debt {
 pub(super) struct Ledger {
     pub(super) absences: Vec<Absence>,
     pub(super) debts: Vec<Debt>,
-    /// The debts whose rounds ran while this node lacked archive files, and so may have missed messages.
+    /// The periods whose rounds may have missed messages, because archive files were unreadable here.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "appended")]
     pub(super) deferred: Vec<Debt>,
 }
@@ -137,7 +137,7 @@ impl Ledger {
         }
         // Two nodes that are both serving when they meet act as home nodes before they know each other's
         // sessions, so they were apart. The absence is noted here, because a node that has started alone
-        // notes none until it has work.
+        // notes none until it has a session or archives a message.
         let has_served_apart = |member: &ClusterMember| {
             former.is_home_candidate() && member.state != NodeState::Joining
         };
@@ -176,9 +176,9 @@ impl Ledger {
         may_owe || !separations.is_empty()
     }
 
-    /// To be called when a node is lost. Lets the periods of those debts grow again that have had no round
-    /// yet, and had ended shortly before the node was `last_heard`. The node may still have had adopted
-    /// sessions that were not merged, and the stanzas for these sessions were lost with it.
+    /// To be called when a node is lost. Extends the periods of separation that have had no round yet, and
+    /// had ended shortly before the node was `last_heard`. The node may still have had adopted sessions that
+    /// were not merged, and the stanzas for these sessions were lost with it.
     fn reopen_periods(&mut self, last_heard: u64) {
         for debt in self.debts.iter_mut().filter(|debt| !debt.is_swept) {
             debt.is_lasting |= debt.period.last.saturating_add(UNMERGED_MICROS_MAX) >= last_heard;
@@ -233,7 +233,7 @@ impl Ledger {
         self.absences.drain(..self.absences.len().saturating_sub(ENTRIES_MAX));
     }
 
-    /// Moves the ends of the lasting absences ahead. To be called every second.
+    /// Keeps the stored end of each ongoing absence in the future. To be called every second.
     pub(super) fn prolong(&mut self, now: u64) {
         for Absence { period, .. } in self.absences.iter_mut().filter(|one| one.is_lasting) {
             if period.last < now + LEAD_MICROS {
@@ -242,7 +242,7 @@ impl Ledger {
         }
     }
 
-    /// Adds a debt for a `period` in which this node and `node` were apart, or extends an overlapping debt.
+    /// Records that this node and `node` were apart in `period`, which needs a round. Joins overlapping ones.
     pub(super) fn owe(&mut self, node: &NodeName, period: Period, now: u64) {
         let is_lasting = period.last.saturating_add(SLACK_MICROS) >= now;
         let is_same = |debt: &&mut Debt| debt.node == *node && debt.period.overlaps(period);
@@ -256,9 +256,9 @@ impl Ledger {
         }
     }
 
-    /// Records that this node and `node` have compared the ended absences that `told` lists. These absences
-    /// are joined into one entry. It is kept while an overlapping absence of a third node is not compared
-    /// yet, because that comparison needs to know since when `node` has lacked this node's data.
+    /// Records that this node has sent `node` its list of absences, `told`, and has got that node's list. The
+    /// ended absences of `node` are joined into one entry. It is kept until lists are exchanged with each
+    /// third node that was absent then too, because that needs the time since which `node` lacked data.
     pub(super) fn note_compared(&mut self, node: &NodeName, told: &Testimony, now: u64) {
         let is_done = |one: &mut Absence| {
             one.node == *node
@@ -273,7 +273,8 @@ impl Ledger {
         self.forget_compared();
     }
 
-    /// Forgets each compared absence, unless it overlaps an absence that has yet to be compared.
+    /// Forgets the absences that were already compared with the absent node's own list, except those that
+    /// overlap an absence for which this is still to be done.
     pub(super) fn forget_compared(&mut self) {
         let open = self.absences.iter().filter(|one| !one.is_compared());
         let open: Vec<Period> = open.map(|one| one.period).collect();
@@ -281,7 +282,7 @@ impl Ledger {
             .retain(|one| !one.is_compared() || open.iter().any(|it| it.overlaps(one.period)));
     }
 
-    /// Ends the periods of the debts that are still growing. To be called after a barrier with all nodes.
+    /// Ends the periods of separation that are still growing. To be called after a barrier with all nodes.
     pub(super) fn end_periods(&mut self, now: u64) {
         for debt in self.debts.iter_mut().filter(|debt| debt.is_lasting) {
             debt.period.last = debt.period.last.max(now);
@@ -289,15 +290,15 @@ impl Ledger {
         }
     }
 
-    /// Removes the debts that have had their round and satisfy `is_paid`. While this node lacks archive
-    /// files, they move to `deferred` instead.
+    /// Removes the periods that have had their round and satisfy `is_paid`. While this node has unreadable
+    /// archive files, they move to `deferred` instead.
     pub(super) fn remove_paid(&mut self, lacks_files: bool, is_paid: impl Fn(&Debt) -> bool) {
         self.deferred.extend(self.debts.extract_if(.., |debt| debt.is_swept && is_paid(debt)));
-        // the oldest debts stay, because the missing files are more likely to have their messages
+        // the oldest periods stay, because the unreadable files are more likely to have their messages
         self.deferred.truncate(if lacks_files { ENTRIES_MAX } else { 0 });
     }
 
-    /// Makes all debts need a round again, also the deferred ones.
+    /// Makes all recorded periods of separation need a round again, also those in `deferred`.
     pub(super) fn owe_again(&mut self) {
         self.debts.append(&mut self.deferred);
         for debt in &mut self.debts {
@@ -312,7 +313,7 @@ impl Ledger {
         latest_period(self.debts.iter().filter(|debt| !debt.is_swept).map(|debt| debt.period))
     }
 
-    /// Whether a node that is back has an absence that is not compared yet, and so might turn into a debt.
+    /// Whether this node has yet to exchange lists of absences with a node that is back.
     pub(super) fn awaits_comparison(&self, members: &ClusterMembers) -> bool {
         self.absences.iter().any(|one| !one.is_compared() && members.named(&one.node).is_some())
     }
@@ -331,7 +332,7 @@ pub(super) fn latest_period(periods: impl Iterator<Item = Period>) -> Option<Per
     periods.into_iter().rev().reduce(join)
 }
 
-/// A node's list of absences, which it sends to a node that it meets again.
+/// The times in which a node has run without other nodes. It sends them to a node that it meets again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Testimony {
     pub(super) node: NodeName,
@@ -343,8 +344,8 @@ impl Testimony {
         self.absences.iter().filter(move |absence| absence.node == *node && !absence.is_compared())
     }
 
-    /// The periods in which either node has stored what the sessions of the other could not get. There
-    /// are none if one of them was merely down.
+    /// The periods in which the two nodes were apart: each may have stored data that the other's sessions
+    /// could not get. There are none if one of them was merely down.
     pub(super) fn periods_apart(&self, other: &Self, now: u64) -> Vec<Period> {
         let mut periods = Vec::new();
         for ours in self.of(&other.node) {

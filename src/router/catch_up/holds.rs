@@ -52,15 +52,15 @@ impl Holds {
         self.has_begun.notify_one();
     }
 
-    /// Makes `session` hold back new messages too, if a hold is in progress.
+    /// If sessions are holding back new messages for a round, makes `session` do so too.
     pub(super) fn include(&self, session: &Arc<BoundSession>) {
         if let Some(held) = self.held.lock().as_mut() {
             held.add(session);
         }
     }
 
-    /// Waits until a hold begins. Ends the hold when the future `needless` completes, or after
-    /// `HOLD_TIME_MAX` not counting standstills. Returns without ending it if another hold begins meanwhile.
+    /// Waits until sessions begin to hold back messages. Lets them go on when `needless` completes, or after
+    /// `HOLD_TIME_MAX` not counting standstills. Returns early if `begin` is called again meanwhile.
     pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
         let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };
@@ -87,7 +87,7 @@ impl Holds {
                 session.holds().end_round_hold(since);
                 continue;
             }
-            // the hold lasts until the handover ends, or the predecessor's messages would overtake held ones
+            // keeps holding back until the handover ends, or the predecessor's messages would overtake
             spawn(async move {
                 session.stream.wait_for(|life| life.inheritance().is_none()).await;
                 session.holds().end_round_hold(since);

@@ -59,7 +59,7 @@ pub(super) struct ReadPage {
     pub(super) page: PeriodPage,
     /// The full JIDs of the room's occupants, sorted. Empty for the archive of an account.
     pub(super) occupants: Vec<Jid>,
-    /// The coverage of `page`. It is left out of the encoded answer if the archive is whole.
+    /// Whether `page` may lack messages. Left out of the encoded answer if nothing is missing.
     #[serde(skip_serializing_if = "Coverage::is_whole", deserialize_with = "appended")]
     pub(super) coverage: Coverage,
 }
@@ -82,7 +82,7 @@ impl Recipient {
         let age = now_millis().saturating_sub(session.login_millis());
         let login = router.modules.durable.cluster_time_millis().saturating_sub(age);
         let login = login.saturating_mul(1_000);
-        // a client that reads its archive also gets messages from before its login, which its query may lack
+        // a client that queries its archive also gets messages from before its login: a query may lack them
         let since = if reads_archive(&session) { 0 } else { login };
         Self { session, since, login, pause_count: AtomicU32::new(0), subscribed: Vec::new() }
     }
@@ -115,16 +115,15 @@ impl Recipient {
         }
     }
 
-    /// Returns the time from which the session gets missed messages of `room`: usually 0, meaning all.
-    /// Returns when it entered the room if its client reads no archive, or has declined history and got later
-    /// messages.
+    /// Returns the time from which the session gets missed messages of `room`: usually 0, meaning all. It is
+    /// the time of the join if the client never queries archives, or has declined history and got later ones.
     async fn due_since(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> u64 {
         let oldest =
             page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
         let Some(oldest) = oldest else { return 0 };
         let life = self.login..=router.modules.durable.cluster_time_micros();
         if !reads_archive(&self.session) {
-            // omits messages from before the join: the session lacks the ids of the history sent then
+            // omits messages from before the join: the session cannot tell which ones came as room history
             return room_history::welcomed_at(&self.session, room.as_str(), life);
         }
         let entry = room_history::declined_until(&self.session, room.as_str(), life);
@@ -165,7 +164,7 @@ impl Recipient {
         let token = router.offline.token_of_uncertain(session, &bytes, Some(dedup_id), token);
         let is_new = !session.dedup_window().contains(dedup_id);
         let item = OutboxItem::new(bytes.clone(), token);
-        // a session that has ended or moved is skipped here; the sweep notices that later
+        // a session that has ended or moved is skipped here; `Sweep::serve` notices that later
         let write = if is_next { BoundSession::write_ahead } else { BoundSession::write_archived };
         if !session.stream.is_handed_over() && write(session, item, Some(dedup_id)).is_ok() {
             // also notes the carbon copy's id, so that the message does not come again in its other form

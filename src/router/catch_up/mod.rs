@@ -65,8 +65,8 @@ use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
 
-/// Asks a node to lead a round for the period among the listed nodes. As with `PREPARE` and `SWEEP`, the
-/// answer says whether the work is done.
+/// Asks a node to lead a round in which the listed nodes catch up on the period. As with `PREPARE` and
+/// `SWEEP`, the answer says whether the work is done.
 const LEAD: Service<(Period, Vec<NodeId>), bool> =
     Service::new(145, "round of catching up", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(PASS_TIME_MAX)
@@ -102,22 +102,22 @@ const RESTORED: Service<NodeId, ()> =
         .deadline(PASS_TIME_MAX)
         .repeatable();
 
-/// Deadline for one pass, in which a node reads its sessions' archives. The next pass does what is left.
+/// Deadline for one request to a node to catch its sessions up. The next request does what is left.
 const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Maximum number of passes over the sessions in one attempt at a round, so that other periods get a turn.
+/// How many times one attempt at a round asks the nodes to catch up. The limit lets other periods be served.
 const PASSES_MAX: usize = 8;
 
 /// How long a round waits for the disks before it is tried again. This is an unmeasured default.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The pauses between passes, and between requests for a round.
+/// The pauses before an unfinished request to catch up, or to lead a round, is sent again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
 
 /// The pauses between two checks whether any node still needs a round. Sessions hold back messages till then.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
-/// Pause between two tries to serve the sessions that still hold back messages. Unmeasured default.
+/// Pause between two tries to bring missed messages to the sessions that still wait. Unmeasured default.
 const REST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Deserializes an optional last field of a postcard value. Returns the default if the field is missing.
@@ -151,11 +151,11 @@ pub struct CatchUp {
     holds: Holds,
     /// Locked while the round runs, so that one round serves all nodes that ask.
     led: Mutex<Option<LedRound>>,
-    /// This node's part in the latest round, with the round's number. Locked during a pass.
+    /// This node's part in the latest round, with the round's number. Locked while sessions catch up.
     sweep: Mutex<Option<(u64, Sweep)>>,
     /// The number of the latest round for which sessions have begun to hold back messages.
     held_for: AtomicU64,
-    /// The latest round that has made a pass over this node's sessions, with its [`Sweep::begin`].
+    /// The latest round that has brought missed messages to this node's sessions, with its [`Sweep::begin`].
     served: watch::Sender<Option<(Round, Instant)>>,
 }
 
@@ -207,13 +207,14 @@ impl CatchUp {
             return;
         }
         self.hold_messages();
-        // the notice must arrive before any message that this node passes on for the returned nodes
+        // sent now, so that it arrives before any message that this node passes on from the returned nodes
         for member in members.others() {
             self.modules.cluster.send_notice(MEETING, member.node.id, &returned);
         }
     }
 
-    /// Returns the absences noted under this node's former name. To be called before it meets other nodes.
+    /// Returns the times in which this node, under its former name, ran without other nodes. To be called
+    /// before it meets other nodes.
     pub fn take_over_absences(&self) -> FormerAbsences {
         self.separations.take_over_absences()
     }
@@ -234,7 +235,7 @@ impl CatchUp {
     /// If `request` queries the archive after a given message, notes that the client has that message. Call
     /// it before setting `flag`, the session flag that the request causes.
     pub(crate) fn note_request(&self, session: &BoundSession, request: &Stanza, flag: u8) {
-        // from its first archive query on, a client is also owed messages from before its login: hold again
+        // from its first archive query on, a client must also get missed messages from before its login
         if flag == READS_ARCHIVE
             && !messages::reads_archive(session)
             && let Some(session) = self.modules.sessions.local(session.number)
@@ -258,8 +259,8 @@ impl CatchUp {
         }
     }
 
-    /// Notes when `room` has confirmed the entry of `session`. If the client reads no archive, a round gives
-    /// it only the room's messages from after that time.
+    /// Notes when `room` has confirmed the entry of `session`. If the client never queries archives, a round
+    /// gives it only the room's messages from after that time.
     pub fn note_welcome(&self, session: &BoundSession, room: &str) {
         if !messages::reads_archive(session) {
             room_history::note_welcome(session, room, self.modules.durable.cluster_time_millis());
@@ -276,7 +277,8 @@ impl CatchUp {
         self.holds.begin(&self.modules.sessions.all_local());
     }
 
-    /// Adds `session` to the hold in progress, because its stream may not have caught up on its former node.
+    /// If sessions hold back messages for a round, makes the successor `session` do so too, because its
+    /// stream may not have caught up on its former node.
     pub(crate) fn hold_successor(&self, session: &Arc<BoundSession>) {
         self.separations.note_successor();
         self.holds.include(session);
@@ -308,8 +310,8 @@ impl CatchUp {
         }
     }
 
-    /// Returns when the database is known to be unreachable. No round can read the archives then, so the
-    /// holds must end, or online users could not chat.
+    /// Returns when the database is known to be unreachable. No round can read the archives then, so sessions
+    /// must stop holding back messages, or online users could not chat.
     async fn wait_until_database_is_away(&self) {
         // messages that are already on their way between nodes can still be put in order
         self.modules.cluster.barrier().await;
@@ -319,8 +321,8 @@ impl CatchUp {
         );
     }
 
-    /// Brings the missed messages to the sessions that the latest pass has left out. Otherwise they would
-    /// wait for the next pass, which a slow disk on any node can delay. Never returns.
+    /// Brings the missed messages to the sessions that the latest request to catch up has skipped. Otherwise
+    /// they would wait for the next request, which a slow disk on any node can delay. Never returns.
     async fn serve_rest(&self) {
         loop {
             sleep(REST_PAUSE).await;
@@ -465,7 +467,7 @@ impl CatchUp {
         // waits for messages in transit: they would count as missed, and overtake those that are held back
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
-        // a round ends all holds from before `begin`, so it must fail if a later split still needs a round
+        // a round ends all holding back that began before `begin`, so it must fail if a later split needs one
         let begin = Instant::now();
         if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
             return false;
@@ -495,8 +497,8 @@ impl CatchUp {
         if !sweep.correct(&self.router, served).await {
             return false;
         }
-        // The period must stay open until the sessions' copies have all that the round has brought. Otherwise
-        // the loss of this node would lose these stanzas.
+        // The round must not count as done until the sessions' copies have all that the round has brought.
+        // Otherwise the loss of this node would lose these stanzas.
         let (guard, mirrored) = oneshot::channel::<()>();
         let token = DeliveryToken::default().with_transit(Transit::of(guard));
         self.router.adoption.backups.forward_when_mirrored(token);

@@ -37,7 +37,7 @@ pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_mill
         session.note_seen(RoomFact::HistoryWanted.id(room));
     } else if !session.dedup_window().contains(RoomFact::HistoryWanted.id(room)) {
         session.note_seen(RoomFact::HistoryDeclined.id(room));
-        // only the first join sets the time, because the client is owed all messages since then
+        // only the first join sets the time, because the client must get all messages since then
         let has_entered =
             session.sent_presence().directed_to.iter().any(|to| to.bare_str() == room);
         if !has_entered && !session.stream.is_resending() {
@@ -74,7 +74,7 @@ pub(super) fn welcomed_at(session: &BoundSession, room: &str, life: RangeInclusi
     latest_time(session.dedup_window().values_of(RoomFact::WelcomedAt, room), life)
 }
 
-/// The latest of the times `millis` that is within `life`, in microseconds.
+/// The latest of the times `millis` that is within `life`, or else the start of `life`; in microseconds.
 fn latest_time(millis: impl Iterator<Item = u64>, life: RangeInclusive<u64>) -> u64 {
     let times = millis.map(|millis| millis.saturating_mul(1_000));
     times.filter(|micros| life.contains(micros)).max().unwrap_or(*life.start())

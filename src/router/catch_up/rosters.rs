@@ -154,7 +154,7 @@ fn remove_shown(
     });
 }
 
-/// Asks the home node to push the `late` contacts. Returns `false` if the caller must try again.
+/// Asks the home node to push the roster items in `late`. Returns `false` if the caller must try again.
 async fn request_push(router: &Router, late: &LateContacts) -> bool {
     let Ok(contacts) = late.read(router).await else { return false };
     let request = (late.clone(), RosterSummary::of(&contacts).version());

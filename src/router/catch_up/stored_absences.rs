@@ -29,30 +29,30 @@ use crate::extension::Modules;
 pub(super) const COMPARE: Service<Testimony, Testimony> =
     Service::new(143, "absences of nodes", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// Name of the ledger's file in the data directory. Change the name when the format changes.
+/// The file in the data directory that has the `Ledger`. Change the name when the format changes.
 const FILE_NAME: &str = "absences-1";
 
-/// How often a ledger that has entries is updated and saved.
+/// How often the record of absences is updated and saved, unless it is empty.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause before a member that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// This node's ledger, and the tasks that keep it current.
+/// This node's record of the times in which it ran without other nodes, and the tasks that keep it current.
 #[derive(Debug)]
 pub(super) struct Separations {
     router: RouterRef,
     modules: Arc<Modules>,
     ledger: Mutex<Ledger>,
-    /// The members that the ledger knows of. Locked before the ledger.
+    /// The membership as last recorded in `ledger`. Lock this before `ledger`.
     members: Mutex<Arc<ClusterMembers>>,
     asked: Mutex<BTreeSet<NodeId>>,
     /// Nodes that have reconnected to others, but not yet to this node. Cleared when the members change.
     announced: Mutex<BTreeSet<NodeId>>,
     has_worked: AtomicBool,
-    /// Whether this node had another name when it wrote the ledger: see [`Self::take_over_absences`].
+    /// Whether this node had another name when it saved `ledger`: see [`Self::take_over_absences`].
     has_former_name: AtomicBool,
-    /// The number of restored archive files at the last check. When it changes, all debts need a round again.
+    /// How many unreadable archive files had become readable at the last check. A change repeats all rounds.
     restored_count: AtomicUsize,
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
@@ -61,7 +61,7 @@ pub(super) struct Separations {
     comparisons: Notify,
 }
 
-/// The absences that a node has noted under its former name, which another node has taken since.
+/// The times in which a node ran without others under its former name, which another node has taken since.
 #[derive(Debug)]
 pub struct FormerAbsences {
     absences: Vec<Absence>,
@@ -129,8 +129,8 @@ impl Separations {
         self.comparisons.notify_waiters();
     }
 
-    /// Returns this node's absences, for another node to compare with its own. After a standstill, first
-    /// waits until the membership has settled, because the ledger lacks losses that are not detected yet.
+    /// Returns the times in which this node ran without others, for another node to compare with its own.
+    /// After a standstill, first waits for a stable membership, because some losses may be undetected.
     async fn testimony(&self) -> Testimony {
         self.modules.cluster.standstill.settled().await;
         let node = self.modules.cluster.me().name.clone();
@@ -162,7 +162,7 @@ impl Separations {
         arrived
     }
 
-    /// Notes that another node has reconnected to `nodes`. Returns whether this node did not know of one yet.
+    /// Notes that another node has reconnected to `nodes`. Returns whether one of them is new to this node.
     pub(super) fn note_announced(&self, nodes: &[NodeId]) -> bool {
         let members = self.members.lock();
         let mut announced = self.announced.lock();
@@ -195,8 +195,8 @@ impl Separations {
         }
     }
 
-    /// Returns the absences that this node has noted under its former name. No other node has matching
-    /// absences to compare, so the time in which this node was alone becomes a debt at once.
+    /// Returns the absences that this node has noted under its former name. Other nodes have no matching
+    /// record, so the time in which this node was alone is at once marked as needing a round.
     pub(super) fn take_over_absences(&self) -> FormerAbsences {
         self.has_former_name.store(true, Ordering::Relaxed);
         let mut absences = self.ledger.lock().absences.clone();
@@ -206,7 +206,7 @@ impl Separations {
         former
     }
 
-    /// Notes a debt for the time since this node lost the last of the nodes that `is_other_side` selects.
+    /// Marks as needing a round the time since this node lost the last node that `is_other_side` selects.
     pub(super) fn owe_former(
         &self,
         former: &FormerAbsences,
@@ -226,7 +226,7 @@ impl Separations {
         });
     }
 
-    /// Waits until no period needs a round.
+    /// Waits until sessions have caught up on all periods in which this node was apart from others.
     pub(super) async fn wait_until_all_are_swept(&self) {
         loop {
             let changed = self.comparisons.notified();
@@ -237,7 +237,7 @@ impl Separations {
         }
     }
 
-    /// Waits for a period for which sessions have to catch up.
+    /// Waits until there is a period of separation on which sessions have to catch up, and returns it.
     pub(super) async fn next_period(&self) -> Period {
         loop {
             if let Some(period) = self.open_period().await {
@@ -247,8 +247,8 @@ impl Separations {
         }
     }
 
-    /// The latest period for which sessions have to catch up. First waits until this node has compared its
-    /// absences with all members.
+    /// The latest period of separation on which sessions have to catch up. First waits until this node has
+    /// exchanged lists of absences with all nodes that are back.
     pub(super) async fn open_period(&self) -> Option<Period> {
         loop {
             let changed = self.comparisons.notified();
@@ -270,7 +270,7 @@ impl Separations {
         }
     }
 
-    /// Waits until the members or the debts may have changed.
+    /// Waits until the membership or the periods of separation may have changed.
     pub(super) async fn changed(&self) {
         self.has_debts.notified().await;
     }
@@ -292,7 +292,7 @@ impl Separations {
         });
     }
 
-    /// Updates and saves the ledger until the process ends. Saving has its own loop, as the disk may hang.
+    /// Updates and saves `ledger` until the process ends. Saving has its own loop, as the disk may hang.
     pub(super) async fn keep(self: &Arc<Self>) {
         let is_due = Notify::new();
         let tend = async {
@@ -309,7 +309,7 @@ impl Separations {
         };
         let saved = self.ledger.lock().clone();
         if !self.lacks_files() {
-            // repeats all rounds: the previous process may have restored an archive file and stopped too soon
+            // repeats all rounds: the last process may have stopped just after a file became readable again
             self.ledger.lock().owe_again();
         }
         tokio::join!(tend, self.save(saved, &is_due));
@@ -368,7 +368,7 @@ impl Separations {
         }
     }
 
-    /// Compares absences with the returned `node`, and notes a debt for each period in which both were apart.
+    /// Exchanges lists of absences with the returned `node`, and records when the two were apart.
     async fn compare_with(self: Arc<Self>, node: ClusterNode) {
         let ours = self.testimony().await;
         let answer = self.modules.cluster.call(COMPARE, node.id, &ours).await;

@@ -17,24 +17,24 @@ use super::{rosters, settings};
 use crate::Router;
 use crate::archive::period::{Coverage, Period};
 
-/// How long one pass waits for the sessions that are being resumed or merged. Sessions that take longer are
-/// left to the next pass. This is an unmeasured default.
+/// How long `Sweep::serve` waits for the sessions that are being resumed or merged. Sessions that take longer
+/// are left to its next call. This is an unmeasured default.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Maximum number of archives that one pass reads at the same time. This is an unmeasured default.
+/// Maximum number of archives that this node reads at the same time in a round. An unmeasured default.
 const READING_MAX: usize = 16;
 
 /// The progress of this node's sessions in one round.
 #[derive(Debug)]
 pub(super) struct Sweep {
     period: Period,
-    /// The round ends the holds that began before this time. Later holds are for another period or round.
+    /// The round ends the holding back of messages only where that began before this time.
     pub(super) begin: Instant,
-    /// The sessions that have yet to catch up. If one of them leaves this node, another pass is needed,
-    /// because its stream may continue on a node that has already finished its pass.
+    /// The sessions that have yet to catch up. If one of them leaves this node, all nodes must go through
+    /// their sessions again, because its stream may continue on a node that has already finished.
     due: BTreeSet<SessionNumber>,
     done: BTreeSet<SessionNumber>,
-    /// The sessions that have got their corrections, but still lack messages from a disk or an absent node.
+    /// The sessions that have been through `correct_states`, but still lack some archived messages.
     corrected: BTreeSet<SessionNumber>,
 }
 
@@ -57,20 +57,20 @@ impl Sweep {
         Self { period, begin, due, done: BTreeSet::new(), corrected: BTreeSet::new() }
     }
 
-    /// Begins a pass: writes the missed messages to `sessions`. Returns those that can now get corrections.
+    /// Writes the missed messages to `sessions`. Returns the sessions that are ready for `Self::correct`.
     pub(super) async fn serve(
         &mut self,
         router: &Arc<Router>,
         mut sessions: Vec<Arc<BoundSession>>,
     ) -> Vec<Arc<BoundSession>> {
         for served in sessions.extract_if(.., |session| self.done.contains(&session.number)) {
-            // the session has caught up, but a merge since then may have brought it a new hold
+            // the session has caught up, but a merge since then may have made it hold back messages again
             served.holds().end_round_hold(self.begin);
         }
         self.due.extend(sessions.iter().map(|session| session.number));
         let deadline = tokio::time::Instant::now() + SETTLE_TIME_MAX;
         let mut archives = BTreeMap::<(bool, BareJid), Vec<Arc<Recipient>>>::new();
-        // for each session: the number of its archives still to read, and the least coverage of those read
+        // for each session: how many archives are still to be read, and the least complete result so far
         let mut progress = HashMap::new();
         let subscriptions = messages::subscriptions(router, &sessions).await;
         for session in sessions {
@@ -121,7 +121,8 @@ impl Sweep {
         finished
     }
 
-    /// Ends a pass: sends corrections to the `finished` sessions. Returns `false` if another pass is due.
+    /// Brings the roster, block list, presence and published items of the `finished` sessions up to date.
+    /// Returns `false` if all nodes must go through their sessions again.
     pub(super) async fn correct(
         &mut self,
         router: &Arc<Router>,
@@ -134,16 +135,16 @@ impl Sweep {
                 self.due.insert(session.number);
             }
         }
-        // a session that has moved meanwhile may have got only some of the corrections
+        // a session that has moved meanwhile may have got only some of these updates
         let is_complete =
             self.due.is_empty() && !finished.iter().any(|one| one.stream.is_handed_over());
         self.due.retain(|number| router.modules.sessions.local(*number).is_some());
         is_complete
     }
 
-    /// Returns whether `session` should get its corrections now: usually, when it has all missed messages. If
-    /// a disk hangs, it gets them when its hold has timed out. If it lacks only messages of absent nodes, it
-    /// gets them at once, and its hold ends. In these two cases the session stays in `due`.
+    /// Returns whether `session` is ready for `correct_states`: usually, when it has all missed messages. If
+    /// a disk hangs, it is ready when its wait for them has timed out. If it lacks only messages of absent
+    /// nodes, it is ready at once, and stops holding back new ones. In these two cases it stays in `due`.
     fn finish(&mut self, router: &Router, session: &BoundSession, coverage: Coverage) -> bool {
         let is_ready = match coverage {
             Coverage::Whole => true,
@@ -171,7 +172,7 @@ impl Sweep {
     }
 }
 
-/// Corrects the contacts, presence, occupants and published items of `sessions`. `false` after a failure.
+/// Updates the contacts, presence, occupants and published items of `sessions`. `false` after a failure.
 async fn correct_states(
     router: &Arc<Router>,
     period: Period,
@@ -206,7 +207,7 @@ async fn push_changes(
             && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            // ignores the session table, because a stream may have moved to a node whose pass is over
+            // uses only `sessions`, not the session table: a stream may have moved to a node that is done
             let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
             let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
             let has_settings = lacks(BLOCKING);
@@ -241,7 +242,7 @@ async fn catch_up(
     {
         return (Vec::new(), Coverage::Partial);
     }
-    // checks for a revoked session even if it has missed no messages, because it fetches the mailbox next
+    // closes sessions of a removed or disabled account now, or they would fetch the mailbox next
     for recipient in &recipients {
         let session = &recipient.session;
         if session.jid.bare() == owner && router.removal.close_if_revoked(session).await.is_err() {

@@ -17,7 +17,7 @@ use crate::archive::id::{ArchiveId, ID_MICROS_MAX};
 use crate::archive::stanza_id::find_stanza_id;
 use crate::room_events;
 
-/// The properties of a copy of a text that decide whether an erasure deletes it.
+/// Describes one place where a message's text is kept, so that an `Erasure` can decide whether to delete it.
 #[derive(Debug, Clone)]
 pub struct TextCopy {
     /// The room, for a message to all its occupants. Otherwise the account that the copy is kept for.
@@ -37,8 +37,8 @@ pub struct TextCopy {
     pub(super) dedup_id: Option<DedupId>,
     /// The time of the message, in microseconds since 1970.
     pub(super) micros: Option<u64>,
-    /// When this node began to keep the copy, by its own clock. Used if `micros` is `None`. With 0, the copy
-    /// counts as older than every erasure.
+    /// When this node began to keep the text, by its own clock. Used if `micros` is `None`. With 0, the text
+    /// counts as older than every `Erasure`.
     pub(super) kept_micros: u64,
     pub(super) has_text: bool,
 }
@@ -72,7 +72,7 @@ impl TextCopy {
 
     /// Describes a message that is kept for `account`, or a room's message to all its occupants.
     pub fn of_message(account: &str, message: Stanza) -> Option<Self> {
-        // no element trees are built, because an erasure looks at every message of a mailbox or a queue
+        // no element trees are built, because an `Erasure` looks at every message of a mailbox or a queue
         let copy =
             message.inspect(|children| Self::of_children(account, &message, children)).ok()??;
         Some(Self { message: Some(message), ..copy })
@@ -174,8 +174,8 @@ impl TextCopy {
         Self { micros: self.micros.or(Some(micros)), ..self }
     }
 
-    /// Sets when this node began to keep the copy, in microseconds. If the message's own time is unknown, an
-    /// erasure that arrived before then deletes the copy only if their ids match.
+    /// Sets when this node began to keep the text, in microseconds. If the message's own time is unknown, an
+    /// `Erasure` that arrived before then deletes the text only if their ids match.
     #[must_use]
     pub fn kept_since(self, kept_micros: u64) -> Self {
         Self { kept_micros, ..self }

@@ -1,4 +1,4 @@
-//! An erasure, and the one rule that says which copies it deletes. No I/O.
+//! An *erasure*, an order to delete texts wherever they are kept, and the rule for what it deletes. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use super::copy::TextCopy;
 use super::message::{ErasedMessage, add_versions};
 use crate::archive::chat_retraction::{Retraction, RetractionSearch};
 
-/// Estimated memory that an erasure takes besides its encoded fields.
+/// Estimated memory that an `Erasure` takes besides its encoded fields.
 const OVERHEAD_BYTES: usize = 256;
 
 /// An order to delete certain texts of an account or a room. Part of the protocol between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
-    /// The account or room. The other party of a chat has copies of its own, and needs its own erasure.
+    /// The account or room. The other party of a chat keeps the texts too, and needs its own `Erasure`.
     pub owner: BareJid,
     /// Which of its texts are deleted.
     pub scope: Scope,
@@ -39,8 +39,8 @@ pub enum Scope {
         /// Only the chat with this address.
         with: Option<BareJid>,
     },
-    /// An archive's messages up to a time. Undelivered messages for an account are still delivered: as in
-    /// ejabberd, a separate command deletes those.
+    /// An archive's messages up to a time. Offline messages are spared: as in ejabberd, a separate command
+    /// deletes those.
     Archive {
         /// In microseconds since 1970.
         before_micros: u64,
@@ -51,14 +51,14 @@ pub enum Scope {
     Owner,
 }
 
-/// An erasure, and when it arrived by this node's clock, in microseconds since 1970.
+/// An `Erasure`, and when it arrived by this node's clock, in microseconds since 1970.
 #[derive(Debug)]
 struct Heard {
     erasure: Erasure,
     micros: u64,
 }
 
-/// Erasures that this node has heard of.
+/// The orders to delete texts that this node has received, by account or room.
 #[derive(Debug, Clone, Default)]
 pub struct ErasureSet(BTreeMap<Box<str>, Vec<Arc<Heard>>>);
 
@@ -67,7 +67,7 @@ impl Heard {
         copy.micros.map_or(copy.kept_micros <= self.micros, |own| own <= self.erasure.until_micros)
     }
 
-    /// Says for each of `copies` whether it is deleted. All belong to the erasure's owner, oldest first.
+    /// Says for each of `copies` whether to delete it. All belong to `erasure.owner`, the oldest first.
     fn select(&self, copies: &[&TextCopy]) -> Vec<bool> {
         let is_with = |copy: &TextCopy, with: &Option<BareJid>| {
             with.as_ref().is_none_or(|with| *copy.party == *with.as_str())
@@ -166,12 +166,12 @@ impl ErasureSet {
         self.0.values().flatten().map(|heard| &heard.erasure)
     }
 
-    /// The accounts and rooms whose texts are deleted, without duplicates.
+    /// The accounts and rooms for which the set has an `Erasure`, without duplicates.
     pub fn owners(&self) -> impl Iterator<Item = &BareJid> {
         self.0.values().filter_map(|heard| Some(&heard.first()?.erasure.owner))
     }
 
-    /// Whether texts of this account or room are deleted.
+    /// Whether the set has an `Erasure` for this account or room.
     pub fn has_owner(&self, owner: &str) -> bool {
         self.0.contains_key(owner)
     }
@@ -204,7 +204,7 @@ impl ErasureSet {
         }
     }
 
-    /// Says for each of `copies` whether it is deleted. The copies must be in the order of their messages,
+    /// Says for each of `copies` whether to delete it. The copies must be in the order of their messages,
     /// because some clients reuse ids. `None` stands for an item that is not a message.
     pub fn select(&self, copies: &[Option<TextCopy>]) -> Vec<bool> {
         let mut by_owner: BTreeMap<&str, (Vec<usize>, Vec<&TextCopy>)> = BTreeMap::new();
@@ -228,7 +228,7 @@ impl ErasureSet {
         selected
     }
 
-    /// Whether `copy` is deleted, judged alone: without the earlier and later messages of its conversation.
+    /// Whether to delete `copy`, judged alone: without the earlier and later messages of its conversation.
     pub fn covers(&self, copy: &TextCopy) -> bool {
         let mut heard = self.0.get(&copy.owner).into_iter().flatten();
         self.is_cleared(copy) || heard.any(|heard| heard.select(&[copy]) == [true])

@@ -81,7 +81,7 @@ impl Erasures {
 }
 
 /// Describes the message inside a room's event. If the message's time is unknown, it might be newer than the
-/// recent erasures, so it is marked to match only by its ids.
+/// recent orders to delete texts, so it is marked to be deleted only if an order has its id.
 fn late_event(account: &BareJid, stanza: Bytes) -> Option<TextCopy> {
     let copy = TextCopy::of_delivery(account.as_str(), stanza)?;
     copy.is_of_room.then(|| copy.kept_since(u64::MAX))

@@ -8,7 +8,7 @@ use super::copy::TextCopy;
 use super::facts::{Author, MessageFacts};
 use crate::archive::id::ArchiveId;
 
-/// With more ids than this, parsing a copy is cheaper than searching it for each id. Unmeasured default.
+/// With more ids than this, parsing a stanza is cheaper than searching it for each id. Unmeasured default.
 const SEARCHED_IDS_MAX: usize = 16;
 
 /// A deleted message. Part of the protocol between nodes.
@@ -36,7 +36,7 @@ impl ErasedMessage {
         Self { archive_ids: vec![id], author: Self::of(retraction, true).author, ..Self::default() }
     }
 
-    /// Adds the stanza ids of versions.
+    /// Adds stanza ids of the message or of its corrections.
     #[must_use]
     pub fn with_archive_ids(mut self, ids: impl IntoIterator<Item = String>) -> Self {
         self.archive_ids.extend(ids);
@@ -60,8 +60,8 @@ impl ErasedMessage {
             && copy.facts.as_ref().map(|it| it.text_hash) == Some(self.text_hash)
     }
 
-    /// Returns `false` if the copy in `bytes` is certainly not this message, without parsing it. Only
-    /// groupchat messages can be ruled out, because only their copies always contain the stanza id.
+    /// Returns `false` if the stanza in `bytes` is certainly not this message, without parsing it. Only
+    /// groupchat messages can be ruled out, because only they always contain the stanza id.
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
         self.may_be_named_in(bytes) || memmem::find(bytes, b"groupchat").is_none()
     }
@@ -90,8 +90,8 @@ impl ErasedMessage {
         selected
     }
 
-    /// Marks the copies that are versions of the message. A copy that no archive id or deduplication id
-    /// identifies is marked only if `is_older` says that it precedes the erasure.
+    /// Marks those `copies` that are the message or one of its corrections. One that no archive id or
+    /// deduplication id identifies is marked only if `is_older` says that it precedes the order to delete.
     pub(super) fn select_with(
         &self,
         copies: &[&TextCopy],
@@ -161,8 +161,8 @@ impl ErasedMessage {
     }
 }
 
-/// Given some `selected` versions of a message among `copies` (oldest first), selects its other versions too.
-/// A correction refers to the latest message with the corrected id, which can itself be a correction.
+/// Extends `selected` to the original and all corrections of a selected message. `copies` are oldest first. A
+/// correction refers to the latest message with the corrected id, which can itself be a correction.
 pub(super) fn add_versions(copies: &[&TextCopy], selected: &mut [bool]) {
     let Some(mut first) = selected.iter().position(|is_selected| *is_selected) else { return };
     let Some(own) = &copies[first].facts else { return };

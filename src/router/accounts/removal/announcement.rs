@@ -1,5 +1,5 @@
-//! Tells the listeners on all nodes (`router/account_end`) that accounts have ended, and waits for their
-//! answers. A "holder" is an account whose rows refer to an ended account.
+//! Tells each `AccountEndListener` on all nodes that accounts were removed, and waits until it has cleaned
+//! up. A "holder" is an account whose rows refer to a removed account.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use crate::account_end::{AccountEndListener, EndedAccounts};
 /// same topic and begins with an address. No address begins with this byte.
 const MARK: u8 = 0xFF;
 
-/// Maximum number of ended accounts in one announcement, and of holders in one request. An address has at
-/// most 2 KiB, so a request fits into one frame.
+/// Maximum number of removed accounts in one request, and also of the accounts that refer to them. An address
+/// has at most 2 KiB, so a request fits into one frame.
 pub(super) const ADDRESSES_MAX: usize = 250;
 
-/// Calls the listeners of a node. The listeners keep running after the deadline, so a repeated request finds
-/// less to do. The deadline is shorter than that of account commands.
+/// Asks a node to clean up after removed accounts. The cleanup goes on after the deadline, so a repeated
+/// request finds less to do. The deadline is shorter than that of account commands.
 const ACCOUNT_END: Service<AccountEndRequest, Result<(), ChangeError>> = Service::new(
     KICK.topic(),
     "end of accounts",
@@ -41,7 +41,6 @@ const ACCOUNT_END: Service<AccountEndRequest, Result<(), ChangeError>> = Service
 )
 .deadline(Duration::from_secs(8));
 
-/// The result of the listeners.
 const ANSWER: Codec<Result<(), ChangeError>> = Codec::POSTCARD;
 
 /// Asks a node to call [`AccountEndListener::on_each_node`]. Fields may be appended.
@@ -62,7 +61,7 @@ impl AccountEndRequest {
 }
 
 impl AccountRemoval {
-    /// Adds the listeners that are not extensions. Called once, when the server starts.
+    /// Registers the extensions' listeners for account removals, and `others`. Called once, at the start.
     ///
     /// # Panics
     /// If it is called a second time.
@@ -77,13 +76,13 @@ impl AccountRemoval {
         self.listeners.get().cloned().unwrap_or_default()
     }
 
-    /// Tells all listeners on all nodes that accounts have ended. Returns `false` if a holder may have been
-    /// missed: a node is away, this node may lack rows of another node, or a node has joined or left
-    /// meanwhile.
+    /// Has all nodes clean up after the removed accounts. Returns `false` if a row that refers to one may
+    /// have been missed: a node is away, this node may lack another node's rows, or the membership has
+    /// changed.
     pub(super) async fn announce_end(&self, ended: EndedAccounts) -> Result<bool, ChangeError> {
         let (ended, members) = (Arc::new(ended), self.modules.cluster.members());
         let has_all_rows = self.is_synced_with_all();
-        // the listeners search this node's disk for holders, so wait until it has all received rows
+        // the cleanup searches this node's disk, so wait until all received rows are written
         self.modules.durable.flush().await;
         let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
             members.iter().map(|member| (member.node.id, Vec::new())).collect_map();
@@ -124,14 +123,14 @@ impl AccountRemoval {
         }
     }
 
-    /// Calls this node's listeners at the request of another node.
+    /// Cleans up after removed accounts at the request of another node.
     pub(crate) fn answer_account_end(
         self: &Arc<Self>,
         request: AccountEndRequest,
         reply: Reply<Bytes>,
     ) {
-        // An outdated request gets no answer, and its caller repeats it. While it waited, another node might
-        // have been the holders' home node, and the listeners would act on outdated rows.
+        // An outdated request gets no answer, and its caller repeats it. While it waited, the accounts to
+        // clean up might have had another home node, so their rows here might be outdated.
         if reply.is_outdated() {
             return;
         }

@@ -41,14 +41,12 @@ use crate::account_end::{change_holders, search};
 use crate::extension::{AccountEndListener, Effect, EndedAccounts, Modules};
 use crate::im::subscriptions;
 
-/// Maximum total size in bytes of the keys that are deleted in one transaction. It is half the size
-/// limit of a transaction. Large batches save time, because each transaction has to wait for the
-/// other nodes.
+/// Maximum total size in bytes of the keys that are deleted in one transaction: half a transaction's limit.
+/// Large batches save time, because each transaction waits for the other nodes.
 const REMOVED_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
-/// How often this node searches for sessions of removed accounts. This is an unmeasured default,
-/// chosen so that such sessions are found soon after a network split ends, at little cost in
-/// processor time.
+/// How often this node searches for sessions of removed accounts. This unmeasured default finds them soon
+/// after a split ends, at little cost in processor time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When the periodic check finds sessions of a removed or disabled account, it waits this long
@@ -71,12 +69,12 @@ const BATCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 /// How often this node looks for records of removed accounts' names that have expired, to delete them.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Decides when the listeners are told of the end of accounts.
+/// Decides when the cleanup after removed accounts runs, and for which of them.
 #[derive(Debug, Default)]
 struct RemovalSchedule {
     /// Wakes [`AccountRemoval::complete_removals`].
     has_work: Notify,
-    /// Whether nodes have joined that may have missed the end of accounts.
+    /// Whether nodes have joined that may have missed the removal of accounts.
     may_have_missed: AtomicBool,
     /// The time up to which all removals were announced to all nodes. Later checks skip these removals.
     announced: RecentDeletions,
@@ -115,7 +113,7 @@ fn belongs_to_former_account(
 pub struct AccountRemoval {
     router: RouterRef,
     modules: Arc<Modules>,
-    /// The listeners for the end of an account. Set once, when the server starts.
+    /// The modules that clean up data which refers to a removed account. Set once, when the server starts.
     listeners: OnceLock<Vec<Arc<dyn AccountEndListener>>>,
     schedule: RemovalSchedule,
 }
@@ -130,9 +128,9 @@ impl AccountRemoval {
         })
     }
 
-    /// Removes an account: informs its contacts, closes its sessions, deletes its data, and tells the
-    /// listeners. If the listeners cannot be told, the account stays marked and they are told later. To be
-    /// called only at the account's home node, by a job in the account queue.
+    /// Removes an account: informs its contacts, closes its sessions, deletes its data, and has other modules
+    /// clean up. If that cleanup fails, the account stays marked as being removed until a retry succeeds.
+    /// Call this only at the account's home node, by a job in the account queue.
     pub(crate) async fn remove_account(
         &self,
         account: &BareJid,
@@ -155,10 +153,10 @@ impl AccountRemoval {
         Ok(marked)
     }
 
-    /// Tells the listeners to clean up after these guests, as if they were removed accounts.
+    /// Has all modules clean up after these guests (anonymous logins), as if they were removed accounts.
     ///
     /// # Errors
-    /// If a listener fails. The call can be repeated.
+    /// If the cleanup fails. The call can be repeated.
     pub async fn end_guests(&self, guests: &[&BareJid]) -> Result<(), ChangeError> {
         for guests in guests.chunks(ADDRESSES_MAX) {
             self.announce_end(self.ending_now(guests.iter().copied())?).await?;
@@ -186,14 +184,14 @@ impl AccountRemoval {
         self.delete_account_data(account).await
     }
 
-    /// Lists `accounts` as ended at the current time, for the listeners.
+    /// Pairs each of `accounts` with the current time as its time of removal.
     fn ending_now<'a>(
         &self,
         accounts: impl IntoIterator<Item = &'a BareJid>,
     ) -> Result<EndedAccounts, StoreError> {
         let mut ended = EndedAccounts::default();
         for account in accounts {
-            // the end must not be before the creation, whose time may come from a clock that was ahead
+            // an account's removal must not precede its creation, which a fast clock may have dated
             let incarnation = self.modules.accounts.incarnation(account)?;
             let created_millis = incarnation.map_or(0, AccountIncarnation::created_millis);
             let now = self.modules.durable.cluster_time_millis();
@@ -215,14 +213,14 @@ impl AccountRemoval {
         Ok(self.modules.durable.delete_records_before(account.as_str(), now).await?)
     }
 
-    /// Deletes the mark of a removed account, which frees its name. To be called after the listeners were
-    /// told of the removal. `is_complete` says whether the listeners of all nodes were reached.
+    /// Deletes the row that marks `account` as being removed, which frees its name. To be called after the
+    /// other modules have cleaned up. `is_complete` says whether that cleanup has reached all nodes.
     async fn delete_mark(
         &self,
         account: &BareJid,
         is_complete: bool,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
-        // report the removal before deleting the mark: if this node dies between, another node reports it
+        // reports first: if this node dies now, another node finds the removal unfinished and reports it
         let created = self.modules.accounts.incarnation(account)?;
         let created = created.map_or(0, AccountIncarnation::created_millis);
         let event = ServerEvent::AccountRemoved(account, created);
@@ -237,14 +235,14 @@ impl AccountRemoval {
         let change =
             AccountStore::removed_name_change(account, RemovedName { at_millis, is_complete });
         if let Err(error) = self.modules.durable.change([change]).await {
-            // without the row, the account's tombstone still shows that the name was removed
+            // not fatal: the tombstone of the account's own row also shows that the account was removed
             info!(%account, %error, "cannot record that an account was removed");
         }
         Ok(confirmation)
     }
 
-    /// Completes the removals whose listeners have not been told. Tells the listeners again if a node may
-    /// have missed a removal. Also forgets the names of removed accounts when they expire. Runs forever.
+    /// Completes the removals whose cleanup in other modules is still due, and repeats that cleanup if a node
+    /// may have missed it. Also forgets the names of removed accounts when they expire. Runs forever.
     pub async fn complete_removals(self: Arc<Self>) {
         let mut failures = 0;
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
@@ -283,9 +281,9 @@ impl AccountRemoval {
     async fn complete_marked(self: &Arc<Self>) -> Result<(), ChangeError> {
         for accounts in self.marked_accounts().await?.chunks(ADDRESSES_MAX) {
             let mut ended = self.ending_now(accounts)?;
-            // Read the marks again, because a new account might have taken a name since the search. An
-            // account that is created after this check is safe: listeners skip accounts younger than the time
-            // in `ended`.
+            // Check again that each account is being removed: a new account might have taken the name since
+            // the search. One that is created after this check is safe, because the cleanup skips accounts
+            // younger than the time in `ended`.
             ended.0.retain(|account, _| {
                 self.modules.accounts.is_being_removed(account).is_ok_and(|is_marked| is_marked)
             });
@@ -308,7 +306,7 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// Tells the listeners again of accounts that were removed while a node was away or ran an older version.
+    /// Repeats the cleanup after accounts that were removed while a node was away or ran an older version.
     async fn repeat_missed_ends(&self) -> Result<(), ChangeError> {
         if !self.is_synced_with_all() || !NodeRegistry::are_all_members(&self.modules.durable)? {
             // `finish_removals` causes another attempt when all nodes are members and their rows are here
@@ -345,9 +343,9 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The accounts of this home node that `pass` must check for a removal. Usually these are the accounts
-    /// whose rows were written since the last pass. A full review instead takes all accounts whose row in
-    /// `ACCOUNTS` has one of the `labels`.
+    /// The accounts of this home node that the search `pass` must check for a removal. Usually these are the
+    /// accounts whose rows were written since the last search. With `pass.is_review`, they are all accounts
+    /// whose row in `ACCOUNTS` has one of the `labels`.
     async fn ended_accounts(
         &self,
         pass: &DeletionPass,
@@ -434,8 +432,8 @@ impl AccountRemoval {
         }
     }
 
-    /// Removes the account if it is still marked. An earlier job in the account queue might have completed
-    /// the removal, and given the name to a new account.
+    /// Removes the account if it is still marked as being removed. An earlier job in the account queue might
+    /// have completed the removal, and given the name to a new account.
     async fn remove_if_marked(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         // this node's disk may get the account's row later than other disks
         self.modules.durable.flush().await;
@@ -496,8 +494,7 @@ impl AccountRemoval {
                 while !this.is_synced_with_all() {
                     tokio::time::sleep(SYNC_CHECK_INTERVAL).await;
                     if this.modules.cluster.members() != members {
-                        // a node has joined or left, so `finish_removals` has started a new task that
-                        // replaces this one
+                        // the membership has changed, so `finish_removals` has started a new task
                         return;
                     }
                 }
@@ -618,7 +615,7 @@ impl AccountRemoval {
                 is_clean = false;
             }
         }
-        // the pass counts as done only if it found nothing, because a queued deletion might fail
+        // the search counts as done only if it found nothing, because a queued deletion might fail
         if is_clean {
             self.schedule.emptied.finish(pass);
         }
