@@ -27,7 +27,7 @@ const SIGNALS_PER_MESSAGE: u32 = 3;
 impl RoomHandler<'_> {
     fn is_unlimited(&self) -> bool {
         let occupant = self.state.occupant_by_jid(&self.from);
-        // the second pass over a stanza (`rows::row_access`) is exempt: the first pass has counted it
+        // a stanza that is handled again after its changes were stored has been counted the first time
         self.access.is_stored
             || occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
             || self.authority() >= Affiliation::Admin

@@ -36,7 +36,8 @@ pub struct RoomContext<'a> {
     pub config: &'a Config,
     /// The key for computing occupant ids (XEP-0421); the same on all nodes.
     pub secret: &'a [u8],
-    /// The nonce of the sender's account, if the room might have to compute the sender's occupant id.
+    /// The random nonce of the sender's account, from which its occupant id is computed. Set only if the room
+    /// might have to compute that id.
     pub nonce: Option<AccountNonce>,
     /// The current time.
     pub now: SystemTime,
@@ -48,7 +49,7 @@ pub struct RoomContext<'a> {
     pub is_local: bool,
     /// Whether the stanza asks for a nickname that another account has reserved for all rooms of the domain.
     pub is_nick_taken: bool,
-    /// Whether a presence asks for the nickname of a guest that has lost its connection.
+    /// Whether a presence asks for the nickname of a guest (anonymous login) that has lost its connection.
     pub is_nick_abandoned: bool,
     /// The accounts named in the stanza that the sender is not allowed to subscribe to the room, for example
     /// because they block the sender.
@@ -68,11 +69,10 @@ pub struct RoomContext<'a> {
     /// If the stanza is a retraction request, the message to retract, as read from the archive.
     /// [`requested_id`](crate::messages::retraction::requested_id) gives that message's id.
     pub archived_message: Option<&'a Bytes>,
-    /// The room's vCard, if the stanza needs it: see
-    /// [`needs_vcard`](crate::iq::vcard::needs_vcard).
+    /// The room's vCard, if the stanza needs it: see [`needs_vcard`](crate::iq::vcard::needs_vcard).
     pub vcard: Option<&'a Bytes>,
-    /// The parsed child of an IQ request to the room. Cached here, so that the second pass
-    /// (`rows::row_access`) need not parse it again.
+    /// The parsed child of an IQ request to the room. Cached, because a request that changes the disk is
+    /// handled again after the write (`rows::row_access`).
     pub query: &'a OnceLock<Result<Element, NotAnElement>>,
 }
 
@@ -124,14 +124,14 @@ pub(super) struct RoomHandler<'a> {
     last_outputs: Vec<RoomOutput>,
     pub(super) access: RowAccess<'a>,
     pub(super) origin: Origin,
-    /// The accounts whose new affiliations are stored in the table `MEMBERS` instead of the room's own row.
+    /// The accounts whose new affiliations are stored in the table `MEMBERS` instead of `ROOMS`.
     pub(super) in_rows: HashSet<BareJid>,
     /// Whether the remaining occupants are told of removals only in later steps (`departures`).
     pub(super) defers_departures: bool,
 }
 
-/// Handles a stanza, with access to the room's rows in separate tables. A stanza can take two calls, or
-/// *passes* (`rows::row_access`). Changes nothing if the room has already handled the stanza completely.
+/// Handles a stanza. One that changes the disk takes two calls: before and after the write
+/// (`rows::row_access`). Changes nothing if the room has already handled the stanza completely.
 pub fn handle_with_rows(
     state: &mut RoomState,
     input: &RoomInput,
@@ -239,7 +239,7 @@ impl RoomHandler<'_> {
             Kind::Presence(_) => Ok(()),
             Kind::Iq(_) if is_to_occupant => self.handle_occupant_iq(),
             Kind::Iq(IqType::Result | IqType::Error) => Ok(()),
-            // a repeated request to destroy the room succeeds again, though the room and its ids are gone
+            // a repeated request to destroy the room succeeds again, though no room is left to recognise it
             _ if !self.state.exists() && repeats_end(self.input) => {
                 self.reply_result(Bytes::new());
                 Ok(())

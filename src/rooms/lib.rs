@@ -6,8 +6,8 @@
 //! replicated state, and forwards stanzas to its home node. The module `operator` sends operators'
 //! commands to `service`.
 //!
-//! Members of large rooms, registrations, options and hats are not in the replicated state. They are the
-//! room's **further rows**: rows in separate tables (`rows`), which the home node reads when it needs them.
+//! Members of large rooms, registrations, hats and some settings (`RoomOptions`) are not in the replicated
+//! state. These **further rows** are in separate tables (`rows`), which the home node reads when needed.
 
 pub mod actions;
 pub mod affiliation;

@@ -34,8 +34,8 @@ pub(super) const SUBSCRIBERS_MAX: usize = 5_000;
 /// the room. Unmeasured default.
 pub(super) const REMOTE_SUBSCRIBERS_MAX: usize = 1_000;
 
-/// Maximum number of rooms to which an account can subscribe, except for groups (`subscribe_members`). Each
-/// query of the account's archive reads the archives of all its subscribed rooms. Unmeasured default.
+/// An account with this many subscriptions can add only rooms with the option `subscribe_members`. Each query
+/// of the account's archive reads the archives of all its subscribed rooms. Unmeasured default.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 1_000;
 
 /// The size limit for one kind of text, and the error message for longer texts.

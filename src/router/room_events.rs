@@ -11,10 +11,10 @@ use memchr::memmem;
 
 use crate::archive::stanza_id::find_stanza_id;
 
-/// The common prefix of the node names in these events.
+/// The common prefix of the pubsub node names in MUC/Sub events.
 pub const NODE_PREFIX: &str = "urn:xmpp:mucsub:nodes:";
 
-/// The beginning of every event's payload, up to and including [`NODE_PREFIX`].
+/// The beginning of the payload of every MUC/Sub event, up to and including [`NODE_PREFIX`].
 const START: &str =
     "<event xmlns='http://jabber.org/protocol/pubsub#event'><items node='urn:xmpp:mucsub:nodes:";
 
@@ -26,8 +26,8 @@ const CLIENT_DECLARATION: &[u8] = b" xmlns='jabber:client'";
 const NO_STORE: &[u8] = b"<no-store xmlns='urn:xmpp:hints'/>";
 const NO_ARCHIVE: &[u8] = b"<no-permanent-store xmlns='urn:xmpp:hints'/>";
 
-/// Builds an event without `to`. `node` is the part of the node's name after [`NODE_PREFIX`]. `item` is an
-/// element with its namespace, or a serialised message or presence without `to`.
+/// Builds a MUC/Sub event without `to`. `node` is the part of the node's name after [`NODE_PREFIX`]. `item`
+/// is an element with its namespace, or a serialised message or presence without `to`.
 pub fn event(room: &BareJid, node: &str, id: &str, item: &[u8]) -> Stanza {
     let item_tag = Element::new("item", CLIENT).attr("id", id).to_bytes(CLIENT);
     let item_tag = item_tag.strip_suffix(b"/>").unwrap_or(&item_tag);
@@ -43,14 +43,14 @@ pub fn event(room: &BareJid, node: &str, id: &str, item: &[u8]) -> Stanza {
     Stanza { id: Some(id.into()), ..event }
 }
 
-/// Whether a stanza has the form of an [`event`]. Only a room sends from its bare address.
+/// Whether a stanza has the form of a MUC/Sub [`event`]. It must be from a bare address, as a room's are.
 pub fn is_event(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Message(MessageType::Normal)
         && stanza.payload.starts_with(START.as_bytes())
         && stanza.from.as_ref().is_some_and(|from| from.resource().is_none())
 }
 
-/// The message inside an [`event`]. `None` for any other stanza.
+/// The message inside a MUC/Sub [`event`]. `None` for any other stanza.
 pub fn message_in(stanza: &Stanza) -> Option<Stanza> {
     let payload = is_event(stanza).then_some(&stanza.payload)?;
     let start = memmem::find(payload, CLIENT_DECLARATION)?;
@@ -96,8 +96,8 @@ pub fn addressed(event: &Stanza, account: &BareJid) -> Stanza {
     Stanza { to: Some(account.clone().into()), payload, ..event.clone() }
 }
 
-/// Marks the event for a message that the room does not archive. If a subscriber has no session to take the
-/// event, it goes to the mailbox like a chat message. It goes to no archive.
+/// Marks the MUC/Sub event of a message that the room does not archive. If a subscriber has no session, such
+/// an event goes to the mailbox like a chat message. It goes to no archive.
 pub fn for_mailboxes(event: &Stanza) -> Stanza {
     Stanza { payload: [&event.payload, NO_ARCHIVE].concat().into(), ..event.clone() }
 }
@@ -112,7 +112,7 @@ pub fn for_session(event: &Stanza, account: &BareJid) -> Stanza {
     Stanza { payload: [&event.payload, NO_STORE].concat().into(), ..event }
 }
 
-/// Adds the author's real address to a serialised message. Subscribers get no presence to learn it from.
+/// Adds the author's real address to a serialised message. Subscribers get no presence that shows it.
 pub fn with_author(message: &Bytes, author: &str) -> Bytes {
     let Some(open) = message.strip_suffix(b"</message>") else { return message.clone() };
     let x = Element::new("x", MUC_USER).child(Element::new("item", MUC_USER).attr("jid", author));

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// Number of counters. Threads share one only if there are more threads than this.
+/// Number of per-thread counters. Threads share one only if there are more threads than this.
 const COUNTERS: usize = 64;
 
-/// The low 32 bits of a counter are the number of open choices. The high 32 bits count how often that number
-/// has returned to zero. Adding this constant increments the high bits.
+/// The low 32 bits of a counter are the number of stanzas that its thread is routing. The high 32 bits count
+/// how often that number has returned to zero. Adding this constant increments the high bits.
 const IDLE_UNIT: u64 = 1 << 32;
 
 /// Pause between two polls of a counter. A wake-up instead of polling would cost every stanza a lock.
@@ -23,16 +23,16 @@ thread_local! {
     static OWN_COUNTER: usize = NEXT_COUNTER.fetch_add(1, Ordering::Relaxed) % COUNTERS;
 }
 
-/// A thread's counter of open choices, aligned so that no two counters share a cache line.
+/// Counts the stanzas that a thread is routing. Aligned so that no two counters share a cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Counter(AtomicU64);
 
-/// The open choices of all threads of this node.
+/// Counts the stanzas whose sessions a thread of this node has begun to choose, but that are not queued yet.
 #[derive(Debug)]
 pub(crate) struct RouteChoices(Box<[Counter]>);
 
-/// An open choice. Drop it when the stanza is queued.
+/// A guard for the time from choosing a stanza's sessions until the stanza is queued.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct RouteChoice<'a>(&'a AtomicU64);
@@ -44,14 +44,14 @@ impl Default for RouteChoices {
 }
 
 impl RouteChoices {
-    /// Opens a choice. Call this before reading the session table.
+    /// Records that this thread is routing a stanza. Call this before reading the session table.
     pub(crate) fn begin(&self) -> RouteChoice<'_> {
         let Counter(counter) = &self.0[OWN_COUNTER.with(|index| *index)];
         counter.fetch_add(1, Ordering::SeqCst);
         RouteChoice(counter)
     }
 
-    /// Waits until the choices that are open now have ended.
+    /// Waits until all stanzas whose sessions are being chosen at this moment have been queued.
     pub(crate) async fn wait_for_open(&self) {
         for Counter(counter) in &self.0 {
             let before = counter.load(Ordering::SeqCst);
@@ -70,7 +70,6 @@ impl Drop for RouteChoice<'_> {
             1 => Some(value.wrapping_add(IDLE_UNIT - 1)),
             _ => Some(value - 1),
         };
-        // cannot fail, because `end` always returns `Some`
         let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, end);
     }
 }

@@ -7,9 +7,8 @@ use jabiru_session_manager::session::SessionRef;
 
 use crate::envelope::SessionRefs;
 
-/// Routing state of one stanza: number of hops, sessions that did not accept it, deduplication id
-/// and delivery token. The code that holds a `RouteContext` must pass the token on, or report the
-/// outcome with a method such as [`DeliveryToken::delivered`].
+/// Routing state of one stanza. The code that holds a `RouteContext` must pass its delivery token on, or
+/// report the outcome with a method such as [`DeliveryToken::delivered`].
 #[derive(Debug, Default)]
 pub struct RouteContext {
     /// How often the stanza was sent from node to node.
@@ -27,8 +26,8 @@ pub struct RouteContext {
     /// Whether `is_repeated` is only a guess from the message's content. Such a message might be new, so
     /// unlike a certain repetition it must not overtake earlier stanzas.
     pub may_be_new: bool,
-    /// Sessions that get neither this repetition of a message nor a carbon copy of it: see
-    /// [`Router::sessions_since`](crate::Router::sessions_since).
+    /// Sessions that began after the original of this repeated message was archived, and so get neither the
+    /// message nor a carbon copy ([`Router::sessions_since`](crate::Router::sessions_since)).
     pub later_sessions: Box<[SessionRef]>,
     /// The stanza's deduplication id. A message normally gets one at the latest when it is sent to another
     /// node. Changes of accounts, and presence and IQs for chat rooms and components can have one too.
@@ -51,10 +50,11 @@ pub struct RouteContext {
     pub receipt: Transit,
     /// If a server event about this message waits for its archive id, the archive sends that id here.
     pub archive_id: Option<ArchiveIdSender>,
-    /// Whether the message is in the queues of sleeping sessions, and only has to reach the mailbox.
+    /// Whether the message is in the queues of disconnected sessions, and only has to reach the mailbox.
     pub is_queued: bool,
     /// Whether the stanza's intended session has ended, or another node has found no session. A message might
-    /// then go to the mailbox even if a new session has its address, so as not to overtake stored messages.
+    /// then go to the mailbox even if a new session has its address, so as not to overtake the offline
+    /// messages that the new session has yet to fetch.
     pub has_missed_session: bool,
 }
 

@@ -22,7 +22,7 @@ use crate::Router;
 use crate::accounts::removal::announcement::AccountEndRequest;
 use crate::extension::Effect;
 
-/// Receives the topic of [`KICK`] as raw bytes, because `AccountEndRequest` uses the same topic.
+/// Receives both [`KICK`] requests and `AccountEndRequest`s. They share one topic, so they arrive undecoded.
 const KICK_OR_ACCOUNT_END: Service<Bytes, Bytes> =
     Service::new(KICK.topic(), "end of sessions or accounts", Codec::BYTES, Codec::BYTES);
 

@@ -20,9 +20,9 @@ static NAMESPACES: LazyLock<[Finder<'static>; 2]> =
 #[derive(Debug)]
 pub struct SettledCall {
     id: String,
-    /// The other party. `None` if the message that settles the call goes to the account's own devices.
+    /// The other party. `None` if the message that stops the ringing goes to the account's own devices.
     caller: Option<BareJid>,
-    /// The sender of the message that settles the call.
+    /// The sender of the message that takes, rejects or finishes the call.
     pub by: Jid,
 }
 
@@ -47,7 +47,7 @@ impl SettledCall {
         Some(Self { id: step.attribute("id")?.to_owned(), caller, by: by.clone() })
     }
 
-    /// Whether `ring` is the preview that made a device ring for this call.
+    /// Whether `ring`, the content of a push notification, is what made a device ring for this call.
     pub fn is_announced_by(&self, ring: &Preview) -> bool {
         let from = ring.from.as_ref().map(Jid::bare_str);
         ring.call_id.as_deref() == Some(&self.id)

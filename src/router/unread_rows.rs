@@ -1,6 +1,6 @@
 //! Records the accounts for which this node has held back presence or events, because it could not read the
-//! rows that say who is allowed to get them. These are the noted accounts. `presence/omissions` sends what
-//! was held back when the rows can be read again. Does no I/O.
+//! rows that say who is allowed to get them. These are called unreadable accounts here. `presence/omissions`
+//! sends what was held back when the rows can be read again. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Maximum number of noted accounts. Further ones are dropped, with a warning. This is an unmeasured default.
+/// Maximum number of recorded accounts. Further ones are dropped, with a warning. Unmeasured default.
 const ACCOUNTS_MAX: usize = 50_000;
 
-/// Maximum total size of the recorded farewells (unavailable presence). Those neither from nor to a noted
-/// account can fill only half of it. At the limit, the newest are dropped with a warning, because clients are
-/// least likely to have seen those sessions as available. This is an unmeasured default.
+/// Maximum total size of the held-back unavailable presence. Presence between readable accounts can fill only
+/// half of it. At the limit, new presence is dropped with a warning, because clients are least likely to have
+/// seen those sessions as available. This is an unmeasured default.
 const FAREWELL_BYTES_MAX: usize = 8 << 20;
 
 /// A function that reads an account's rows again after a failed read, to test whether they are readable.
@@ -34,7 +34,7 @@ fn bytes_of((from, to): &Farewell) -> usize {
     size_of::<Farewell>() + from.as_str().len() + to.as_ref().map_or(0, |to| to.as_str().len())
 }
 
-/// The [`RowsRead`] of an account's contacts.
+/// Tests whether an account's roster and subscriptions can be read: a [`RowsRead`].
 ///
 /// # Errors
 /// [`StoreError`].
@@ -47,7 +47,7 @@ pub fn read_contacts(durable: &Arc<DurableTables>, account: &BareJid) -> Result<
 /// What a node has held back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Omissions {
-    /// The noted accounts, each with the time from which events may be missing, in microseconds since 1970.
+    /// For each unreadable account, since when its PEP events may be held back, in microseconds since 1970.
     pub(crate) accounts: BTreeMap<BareJid, u64>,
     pub(crate) farewells: BTreeSet<Farewell>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Omissions {
 #[derive(Debug, Default)]
 pub(crate) struct UnreadState {
     pub(crate) omissions: Omissions,
-    /// For each noted account, the read that failed. An entry is removed while its omissions are being sent.
+    /// For each unreadable account, the read that failed. Removed while the held-back stanzas are being sent.
     pub(crate) reads: BTreeMap<BareJid, RowsRead>,
     farewell_bytes: usize,
     overflow_warning: LogRateLimiter,
@@ -82,7 +82,7 @@ impl UnreadRows {
         self.0.borrow().omissions.accounts.is_empty()
     }
 
-    /// Notes an account whose `read` has failed. Returns `true` if this adds the account to `reads`.
+    /// Records an account whose `read` has failed. Returns `true` if this adds the account to `reads`.
     pub(crate) fn insert(&self, account: &BareJid, since: u64, read: RowsRead) -> bool {
         self.0.send_if_modified(|state| {
             let accounts = &mut state.omissions.accounts;
@@ -96,7 +96,7 @@ impl UnreadRows {
         })
     }
 
-    /// Records that the events of all accounts that are still unreadable might be missing from `since` on.
+    /// Records that held-back PEP events of all still unreadable accounts might go back to the time `since`.
     pub fn reach_back(&self, since: u64) {
         self.0.send_if_modified(|state| {
             let mut has_changed = false;
@@ -110,13 +110,13 @@ impl UnreadRows {
         });
     }
 
-    /// Keeps those of `farewells` that are from or to a noted account.
+    /// Records the unavailable presence in `farewells` that is from or to an account with unreadable rows.
     pub fn keep_farewells(&self, farewells: impl IntoIterator<Item = Farewell>) {
         self.keep(farewells, false);
     }
 
-    /// Like `keep_farewells`. If one of `viewers` belongs to a noted account, also keeps all broadcast
-    /// farewells, because that account's roster is unreadable and any sender might be its contact.
+    /// Like `keep_farewells`. If the rows of one of `viewers` are unreadable, also records all broadcasts of
+    /// unavailable presence: without the viewer's roster, any sender might be its contact.
     pub(crate) fn keep_farewells_for(
         &self,
         viewers: &[Arc<BoundSession>],
@@ -161,7 +161,7 @@ impl UnreadRows {
         });
     }
 
-    /// Adds omissions that another node has handed over, or that could not be sent.
+    /// Adds records of held-back stanzas that another node has handed over, or whose sending has failed.
     pub(crate) fn merge(&self, omissions: Omissions) {
         for (account, since) in &omissions.accounts {
             self.insert(account, *since, read_contacts);
@@ -169,7 +169,7 @@ impl UnreadRows {
         self.keep(omissions.farewells, true);
     }
 
-    /// Returns the omissions of the `readable` accounts. They stay recorded until [`Self::finish`].
+    /// Returns what was held back for the `readable` accounts. It stays recorded until [`Self::finish`].
     pub(crate) fn begin(&self, readable: &BTreeSet<BareJid>) -> Omissions {
         let mut due = Omissions::default();
         self.0.send_modify(|state| {

@@ -80,8 +80,9 @@ impl RoomHandler<'_> {
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(self.state.founder, old_options, &options);
                 let subscriptions = self.plan_endings(&[], (&settings, &options), &mut changes);
-                // Records whether an owner has made a private room open, which a merge with a namesake needs
-                // to know. The first configuration of a room without messages does not count.
+                // Records whether an owner has opened a members-only or password-protected room to all. Only
+                // then may an open room show messages from a protected time, which could otherwise be a
+                // namesake's. The first configuration of a room without messages does not count.
                 if settings.is_private() != self.state.stored.settings.is_private()
                     && (self.state.locked_since.is_none() || !self.state.history.is_empty())
                 {
@@ -113,7 +114,7 @@ impl RoomHandler<'_> {
                 }
                 let is_stored = self.store_rows(changes)?;
                 if choice.is_some() && self.context.stored_archive_choice.is_none() {
-                    // the request is handled again when the room service has stored the choice
+                    // the request is handled again when the room service has turned the archive on or off
                     self.step.archive_choice = choice;
                     return Ok(());
                 }

@@ -21,7 +21,7 @@ use crate::rows::fields::ROOMS;
 use crate::rows::row_access::RowAccess;
 use crate::rows::tables::{ACCOUNT_ROOMS, MEMBERS, SUBSCRIBERS};
 
-/// How many accounts `index` updates concurrently, so that their writes share commits.
+/// How many rows of `ACCOUNT_ROOMS` the function `index` writes concurrently, so that they share commits.
 const PARALLEL_MAX: usize = 256;
 
 /// If `index` gets more addresses than this, it skips those that have no account. Each address costs a write,
@@ -45,7 +45,7 @@ pub async fn rooms_naming(
 ) -> Result<Vec<BareJid>, StoreError> {
     let names = [account.as_str()];
     modules.durable.flush().await;
-    // reads `MEMBERS` last, so as not to miss a member that moves there from the room's own row meanwhile
+    // reads `MEMBERS` last, so as not to miss a member that moves there from `ROOMS` meanwhile
     let mut rooms = modules.durable.find_by_label(&ROOMS, &names).await?.owners();
     rooms.extend(modules.durable.find_by_address(&MEMBERS, &names).await?.owners());
     Ok(rooms.split_off(from).iter().filter_map(|room| BareJid::parse(room).ok()).collect())

@@ -240,7 +240,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Refuses a request whose announcements would exceed the limits on the stanzas for one request.
+    /// Refuses a request whose changes would take more stanzas to announce than one request may cause.
     ///
     /// A request with one item that concerns one occupant is never refused. Neither is a single item that
     /// only removes occupants, such as the ban of a flooding domain. Each occupant can be removed only once,

@@ -29,7 +29,7 @@ const UNPAGED_MAX: usize = 20_000;
 /// client gets an error, and can ask for pages. Unmeasured default.
 const VERSIONED_MAX: usize = 5_000;
 
-/// A list sent on entering is split into messages of about this size, which other servers accept.
+/// An entering client gets the affiliations in messages of about this size, which other servers accept.
 const MESSAGE_BYTES: usize = 64 << 10;
 
 /// Replaces `MESSAGE_BYTES` for clients of this server. It is larger, because the client Movim keeps only the
@@ -39,7 +39,7 @@ const LOCAL_MESSAGE_BYTES: usize = 240 << 10;
 type Entries = Vec<(BareJid, AffiliationEntry)>;
 
 impl RoomState {
-    /// Counts the room's rows in [`MEMBERS`], except those that an entry in the room's own row overrides.
+    /// Counts the room's rows in [`MEMBERS`], except those of accounts that also have an entry in `ROOMS`.
     pub(crate) fn members_in_rows(&self, access: RowAccess<'_>) -> Result<usize, StoreError> {
         let mut count = self.home.rows.count(Counted::Members);
         for account in self.stored.affiliations.keys() {
@@ -128,9 +128,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends the list of affiliations to an entering client that asks for it in `x` (XEP-0463), unless the
-    /// client has the current version. If the list cannot be sent, the client gets an error, but still
-    /// enters.
+    /// Sends the list of affiliations to an entering client that asks for it in `x` (XEP-0463) and lacks the
+    /// current version. If the list cannot be sent, the client gets an error, but still enters.
     pub(crate) fn send_versioned_list(&mut self, x: &Element) {
         let Some(request) = x.find("mav", LIST_VERSIONS) else { return };
         if let Err(error) = self.try_versioned_list(request.attribute("since")) {
@@ -168,7 +167,7 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Sends the list in one or more messages. Only the last message has the real version in `until`; the
+    /// Sends the affiliations in one or more messages. Only the last has the real version in `until`; the
     /// others have made-up versions. So a client that misses the last message gets the whole list next time.
     fn send_list_messages(&mut self, entries: &Entries, version: &str) {
         let mut parts = vec![Vec::new()];

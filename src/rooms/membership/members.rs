@@ -1,6 +1,6 @@
-//! Where an affiliation is stored. Owners, admins, bans, domains and the first members are in the room's own
-//! row. Each further member of a persistent room is a row of `MEMBERS`, so that a change costs the same in a
-//! room of any size.
+//! Where an affiliation is stored. Owners, admins, bans, domains and the first members are in the room's row
+//! in `ROOMS`. Each further member of a persistent room is a row of `MEMBERS`, so that a change costs the
+//! same in a room of any size.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -28,12 +28,12 @@ use crate::rows::tables::{
 use crate::state::RoomState;
 use crate::state::step::RoomChange;
 
-/// The number of members that stay in the room's own row. Most groups have fewer, and need no
-/// other rows. This is an unmeasured default.
+/// The number of members that stay in the room's row in `ROOMS`. Most rooms have fewer, and need no rows in
+/// `MEMBERS`. This is an unmeasured default.
 pub(crate) const INLINE_MEMBERS_MAX: usize = 64;
 
-/// The maximum size of a row of `MEMBERS`. A member with a longer address, nickname and reason
-/// stays in the room's own row, whose size is limited.
+/// The maximum size of a row of `MEMBERS`. A member with a longer address, nickname and reason stays in the
+/// room's row in `ROOMS`, whose size is limited.
 const MEMBER_BYTES_MAX: usize = 512;
 
 /// The number of former owners that a room remembers. Older ones are dropped.
@@ -49,8 +49,8 @@ fn can_be_row(account: &BareJid, entry: &AffiliationEntry) -> bool {
 }
 
 impl StoredRoom {
-    /// Selects the members beyond the first `INLINE_MEMBERS_MAX`, which are to move from the room's own row
-    /// to `MEMBERS`. Returns their addresses, and the changes that write their new rows.
+    /// Selects the members beyond the first `INLINE_MEMBERS_MAX`, which are to move from `ROOMS` to
+    /// `MEMBERS`. Returns their addresses, and the changes that write their new rows.
     pub(crate) fn surplus_members(
         &self,
         room: &BareJid,
@@ -101,8 +101,8 @@ impl RoomHandler<'_> {
         Ok(self.step.row_changes.is_empty() && self.step.planned_room.is_none())
     }
 
-    /// Asks the room service to store the room's own row with `changes` applied. Returns `true` if nothing is
-    /// left to store. If the stanza also needs [`Self::store_rows`], call this function first.
+    /// Asks the room service to store the room's row in `ROOMS` with `changes` applied. Returns `true` if
+    /// nothing is left to store. If the stanza also needs [`Self::store_rows`], call this function first.
     pub(crate) fn store_room(&mut self, changes: &[RoomChange]) -> bool {
         let persists = |change: &RoomChange| match change {
             RoomChange::Settings(settings) => settings.is_persistent,
@@ -278,7 +278,7 @@ impl RoomHandler<'_> {
     }
 
     /// Checks that `account` is allowed to take `nick`. The nickname must be valid, and no other account may
-    /// use it or have reserved it: in the room's own row, in its further rows, or for the whole domain.
+    /// use it or have reserved it, either in this room or for all rooms of the domain.
     pub(crate) fn check_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
         self.state.check_nick(account, nick)?;
         if self.context.is_nick_taken {

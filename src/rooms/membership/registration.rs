@@ -52,7 +52,7 @@ impl RoomHandler<'_> {
         if !self.context.config.registration {
             return Err(StanzaCondition::Forbidden.into());
         }
-        // guests cannot register, because nothing would remove the registration when the guest leaves
+        // anonymous logins cannot register, because nothing would remove the registration at their logout
         if is_guest(account.as_str()) {
             return Err(StanzaCondition::ServiceUnavailable.into());
         }

@@ -18,9 +18,9 @@ pub(crate) const MESSAGES_MISSED_ID: &str = "jabiru-messages-missed";
 /// gives the stanzas for the sessions that only one copy listed.
 ///
 /// These sessions get the messages that they have missed from the other copy's history. `catches_up` says
-/// whether a session gets the archived messages anyway, by catching up; it then gets only the others here. If
-/// the history does not reach back to the split, users of other servers are told that they have left, so that
-/// their clients enter again and read the archive.
+/// whether a session gets the archived messages anyway, by catching up; it then gets only unarchived ones
+/// here. If the history does not reach back to the split, users of other servers are told that they have
+/// left, so that their clients enter again and read the archive.
 pub(crate) fn missed_messages(
     ours: &RoomState,
     theirs: &RoomState,

@@ -2,8 +2,7 @@
 //! field by field. If only one side has changed a field, the changed value wins. If both sides have
 //! changed it, the value on the merging node wins, except that a ban always wins.
 //!
-//! A room's row is the database row that stores a persistent room. A step (`RoomStep`) is the result of one
-//! operation on a room: the changes to its state, and the stanzas to send.
+//! A room's row is the row in `ROOMS` that stores a persistent room.
 //!
 //! The files of this folder have the other rules for a room that has existed twice: for its
 //! occupants, its messages and its rows, and for two rooms of one name.
@@ -236,7 +235,7 @@ fn remove_strangers(
         return;
     }
     if state.exists() {
-        // with this value, `readmit` also refuses such occupants when they return from a silent node
+        // makes `readmit` also refuse users who return from a silent node and never gave the password
         state.home.creation = Creation::MIXED;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));

@@ -1,16 +1,16 @@
 //! Rules for namesakes: rooms of one name that both sides of a network split have created. Here, a room is
-//! **private** if it is members-only or has a password, and **open** otherwise. Its **private messages** are
-//! those that were written while it was private.
+//! **private** if it is members-only or has a password, and **open** otherwise. Its **private-room messages**
+//! are those that were sent to all occupants while it was private.
 //!
 //! Namesakes with the same owners become one room. Otherwise only one room stays: a private one, or else the
-//! first. Both rooms have written their further rows (`rows::tables`) and private messages under the same
-//! name. These carry a [`Founder`], by which the room that stays ignores those of the other room.
+//! first. Both rooms have written rows (`rows::tables`) and private-room messages under the same name. These
+//! carry a [`Founder`], by which the room that stays ignores those of the other room.
 //!
-//! Two rooms of one user have the same founder, and differ in their `Creation`. So private messages carry a
-//! **tag** (`RoomState::message_tag`), and a room shows those of a temporary room only if it is that room or
-//! has merged with it ([`shown_tags`]). Persistent rooms are merged by their rows, which might arrive after
-//! the messages. So an open room shows private messages only if an owner has changed it from private to open
-//! ([`private_start`]).
+//! Two rooms of one user have the same founder, and differ in their `Creation`. So private-room messages
+//! carry a **tag** (`RoomState::message_tag`), and a room shows those of a temporary room only if it is that
+//! room or has merged with it ([`shown_tags`]). Persistent rooms are merged by their rows, which might arrive
+//! after the messages. So an open room shows private-room messages only if an owner has changed it from
+//! private to open ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
@@ -35,8 +35,8 @@ use crate::state::step::{RoomChange, RoomStep};
 /// vCard's own row is plain XML, without a founder.
 pub(crate) const VCARD_MARK: &str = "vcard";
 
-/// The **mark**: a bit that a private room sets in the founder number in its row. Version 0.2.0 did not clear
-/// the bit when it made a room open.
+/// A bit that is set in the founder number in a room's row if the room is members-only or has a password.
+/// Version 0.2.0 did not clear the bit when it lifted these restrictions.
 const PRIVATE: u32 = 1 << 31;
 
 /// Encodes a persistent room as its row in [`ROOMS`].
@@ -47,7 +47,7 @@ pub(crate) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation
 }
 
 /// Reads the `Creation` from a row of [`ROOMS`]. Returns `Creation::MIXED` if the room is private but its
-/// founder lacks the bit [`PRIVATE`]: a merge might then have taken both values from an open namesake.
+/// founder lacks the bit [`PRIVATE`]: a merge might then have taken founder and `Creation` from a namesake.
 pub(crate) fn creation_in(row: &[u8]) -> Creation {
     if lacks_mark(row) { Creation::MIXED } else { Creation::split_off(without_field_times(row)).1 }
 }
@@ -67,8 +67,8 @@ pub fn founder_in(row: &[u8]) -> Founder {
     Founder(marked & !PRIVATE)
 }
 
-/// Whether a row of [`ROOMS`] has an open room of this founder, with the bit [`PRIVATE`] still set. The room
-/// was then private before.
+/// Whether a row of [`ROOMS`] has a room of this founder that is open to all, but still has the bit
+/// [`PRIVATE`]. The room was then members-only or had a password before.
 pub(crate) fn is_opened_in(row: &[u8], founder: Founder) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked == Founder(founder.0 | PRIVATE)
@@ -83,7 +83,7 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
-/// Reads the values from a persistent room's row that decide which private messages the room shows.
+/// Reads what the archive needs to hide a namesake's messages from a persistent room: see `RoomReader`.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -95,7 +95,8 @@ pub fn stored_reader(rows: &OwnerRows<'_>) -> Result<RoomReader, StoreError> {
     Ok(RoomReader { founder, tag: founder, is_open })
 }
 
-/// Returns the tags of the private messages that a room shows, or `None` if it shows them whatever their tag.
+/// A members-only or password-protected room marks its archived messages with a tag. Returns the tags of the
+/// messages that `reader` shows, or `None` if it ignores tags.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -115,17 +116,17 @@ pub fn shown_tags(
     Ok(Some(tags))
 }
 
-/// Records that the `former` room has become `room`, so that `room` shows the private messages of `former`.
+/// Records that the `former` room has become `room`, so that `room` shows the archived messages of `former`.
 pub(crate) fn follow_tag(room: &mut RoomState, former: RoomReader) {
     let tag = room.message_tag();
     if former.founder == room.founder && former.tag != tag {
-        // records the new tag too, so that a copy which keeps the former `Creation` shows the new messages
+        // records the new tag too, so that a copy of the room that keeps the old tag shows the new messages
         note_tags(room, &[(former.founder.0, former.tag.0), (former.founder.0, tag.0)]);
     }
 }
 
-/// Adds `tags`, which are pairs of founder and tag, to the tags that the room has yet to store. Skips tags of
-/// other founders, and a tag that equals the founder, which needs no row.
+/// Plans rows for `tags`, which are pairs of founder and `RoomState::message_tag`, so that the room shows
+/// messages with these tags. Skips other founders, and a tag that equals the founder, which needs no row.
 pub(crate) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
     for &(founder, tag) in tags {
         let unstored = &mut room.home.unstored_tags;
@@ -135,19 +136,20 @@ pub(crate) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
     }
 }
 
-/// The key in [`DETAILS`] of the time at which an open room has [displaced](may_displace) a private one.
+/// The key in [`DETAILS`] of the time at which a room has replaced a private namesake ([`may_displace`]).
 pub(crate) fn displacement_key(founder: Founder) -> String {
     format!("displacement {}", founder.0)
 }
 
-/// Whether this founder's room was private, and is open because an owner has made it so.
+/// Whether an owner has opened this founder's room to all, after it was members-only or had a password.
 pub(crate) fn is_opened(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, StoreError> {
     Ok(founder == Founder::ANY
         || rows.get(&DETAILS, opened_key(founder).as_str())?.is_some()
         || rows.get(&ROOMS, &())?.is_some_and(|row| is_opened_in(&row, founder)))
 }
 
-/// The time before which this founder's room hides private messages. `None` if the room hides none.
+/// The time before which this founder's room hides archived messages that were written behind a password or
+/// for members only. `None` if the room hides none.
 pub fn private_start(
     rows: &OwnerRows<'_>,
     founder: Founder,
@@ -169,7 +171,7 @@ pub(crate) fn start_key(founder: Founder) -> String {
     format!("start {}", founder.0)
 }
 
-/// The time in the row of [`start_key`], [`succession_key`] or [`displacement_key`].
+/// The time that `DETAILS` has under `key`, such as [`start_key`], in microseconds since 1970.
 pub(crate) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, StoreError> {
     // a value that cannot be parsed counts as the latest possible time, which hides all messages
     Ok(rows
@@ -199,9 +201,9 @@ pub fn own_vcard(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Bytes>
     Ok(mark.is_none_or(|mark| mark.by(founder).is_some()).then_some(vcard))
 }
 
-/// Whether `open` is a persistent open room, and `private` is a separate, temporary private room of the same
-/// founder. `open` then replaces `private`, as another user's room would, unless an owner has
-/// [opened](is_opened) it.
+/// Whether `open` is a persistent room that is open to all, and `private` is a temporary namesake of the same
+/// founder that is members-only or has a password. `open` then replaces `private`, as another user's room
+/// would, unless an owner has [opened](is_opened) it.
 pub(crate) fn may_displace(
     (open, founder, creation): (&StoredRoom, Founder, Creation),
     private: &RoomState,
@@ -247,8 +249,8 @@ pub(crate) fn follow_founder(
     Some(RoomStep { changes, outputs, ..step })
 }
 
-/// Whether two running rooms are those of different owners, and one is private. Neither may then get
-/// the occupants or the messages of the other.
+/// Whether two running rooms of one name have different owners, and one is members-only or has a password.
+/// Neither may then get the occupants or the messages of the other.
 pub(crate) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
     let sides = [ours, theirs];
     if !sides.iter().all(|side| side.exists())
@@ -266,9 +268,9 @@ pub(crate) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
     !one.has_common_owner(&other)
 }
 
-/// Whether the temporary room `open` was created separately from `private`. The alternative is that it is the
-/// same room, which its owner has made open. The founders cannot decide this, because one user might have
-/// created both rooms.
+/// Whether the temporary room `open`, which is open to all, was created separately from `private`, which is
+/// members-only or has a password. Otherwise it might be the same room, opened by its owner. The founders
+/// cannot decide this, because one user might have created both rooms.
 pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
     let has_stayed = |side: &RoomState, is_private: bool| {
         side.stored.settings.is_private() == is_private
@@ -283,8 +285,7 @@ pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
         && !open.shares_steps_with(private)
 }
 
-/// Whether the occupants of `open` might be **strangers** to `other`, because they have entered a separate
-/// room.
+/// Whether `open` is open to all and might be a namesake of `other`, which never admitted its occupants.
 pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
     let settings = &open.stored.settings;
     is_open_namesake(open, other)
@@ -294,9 +295,9 @@ pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
             && !open.shares_steps_with(other)
 }
 
-/// If the `merged` room has a password, tells the [strangers](may_have_strangers) in `open` that they have
-/// left, and returns their addresses. A stranger stays if it has an affiliation in `merged`, or is in
-/// `private` too. Does nothing for a members-only room, which keeps strangers out by itself.
+/// If the `merged` room has a password, tells the occupants of its namesake `open`, who never gave it, that
+/// they have left. Returns their addresses. An occupant stays if it has an affiliation in `merged`, or is in
+/// `private` too. Does nothing for a members-only room, which keeps such users out by itself.
 pub(super) fn turn_away_strangers(
     (open, private): (&RoomState, &RoomState),
     merged: &StoredRoom,

@@ -22,8 +22,7 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// The longest time for which a room might write to a silent node before it notices the silence, with a wide
-/// margin. Unmeasured default.
+/// A generous upper bound for how long a room writes to a silent node before it notices. Unmeasured default.
 pub(crate) const UNNOTICED_TIME_MAX: Duration = Duration::from_secs(15);
 
 impl RoomState {
@@ -31,13 +30,15 @@ impl RoomState {
         self.occupants().flat_map(|occupant| &occupant.sessions).any(OccupantSession::is_recalled)
     }
 
-    /// Whether this copy's list of occupants is reliable: it has made a step, and has no recalled sessions.
+    /// Whether this copy's list of occupants is reliable: the copy has made a step, and has no session that
+    /// it knows only from a report of the session's node.
     pub(super) fn knows_occupants(&self) -> bool {
         self.steps > 0 && !self.has_recalled()
     }
 
-    /// Makes the recalled sessions ordinary ones, with their former roles and presence. For a session's
-    /// address, `known` returns its former occupant, and the role that entering would have given it then.
+    /// Restores the former roles and presence of the sessions that the room knew only from reports of their
+    /// nodes. For a session's address, `known` returns its former occupant, and the role that entering would
+    /// have given it then.
     pub(super) fn confirm_recalled<'a>(
         &mut self,
         known: impl Fn(&Jid) -> Option<(&'a Occupant, Role)>,
@@ -74,7 +75,7 @@ impl RoomState {
         doubtful.map(|past| past.step - 1).fold(self.steps, u64::min)
     }
 
-    /// Returns a record for each session on a silent node (`is_silent`). Call it before they are removed.
+    /// Returns a `LostSession` for each session on a silent node. Call this before the room removes them.
     pub(crate) fn lost_sessions(
         &self,
         now: u64,
@@ -112,9 +113,8 @@ impl RoomState {
         })
     }
 
-    /// Returns the history's messages after the step `number`, addressed to the session `jid`. Messages that
-    /// were loaded from the archive have no step; they are included from `loaded_since` on (seconds since
-    /// 1970).
+    /// Returns the history's messages after the step `number`, addressed to the session `jid`. Messages from
+    /// the archive have no step: they are included from `loaded_since` on (seconds since 1970).
     pub(crate) fn history_after(
         &self,
         number: u64,
@@ -134,14 +134,14 @@ impl OccupantSession {
         self.entry_step == 0
     }
 
-    /// Creates a recalled session, whose presence is not known.
+    /// Creates a session that the room knows only from a report of its node, and so without its presence.
     pub(crate) fn recalled(jid: Jid, session_ref: SessionRef) -> Self {
         Self { jid, session_ref: Some(session_ref), entry_step: 0, presence: Bytes::new() }
     }
 }
 
-/// Makes all recalled sessions ordinary ones, if `record_of` has a record for at least one of them. A record
-/// counts only if it was made by a copy of this room in which the session was not recalled.
+/// Calls `confirm_recalled` if `record_of` has a record for a session that the room knows only from its
+/// node's report. A record counts only if it comes from a copy of this room that knew the session first-hand.
 pub(crate) fn confirm_lost<'a>(
     state: &mut RoomState,
     record_of: impl Fn(&Jid) -> Option<&'a LostSession>,
@@ -173,7 +173,7 @@ pub(crate) fn readmit(
     if is_namesake && (lost.was_private || state.stored.settings.is_private()) {
         return None;
     }
-    // a user who had entered an open namesake, even of the same owner, has never given the password
+    // a user who had entered an unprotected namesake, even of the same owner, has never given the password
     let is_stranger = !state.home.creation.is_same_as(Creation(lost.creation))
         && !lost.was_private
         && !state.stored.affiliations.contains_key(&lost.occupant.account);
@@ -202,7 +202,8 @@ pub(crate) fn readmit(
     let own = std::slice::from_ref(&session.jid);
     let mut outputs = Vec::new();
     if session.is_recalled() {
-        // skips other recalled occupants: recalled clients already have each other's presence
+        // if the room knows two sessions only from reports of their nodes, it sends neither the presence of
+        // the other: their clients already have it
         for other in state.occupants().filter(|it| !it.sessions.iter().all(|it| it.is_recalled())) {
             outputs.extend(stanzas::presence_to(state, other, own));
             outputs.extend(stanzas::presence_to(state, &occupant, &other.jids()));

@@ -138,7 +138,7 @@ fn admit_sessions(
     }
 }
 
-/// The occupant's affiliation in the room's own row. Ignores `MEMBERS`, which a copy from another node lacks.
+/// The occupant's affiliation in the room's state. Ignores `MEMBERS`, whose rows another node's copy lacks.
 fn stored_affiliation(room: &RoomState, occupant: &Occupant) -> Option<Affiliation> {
     room.stored.affiliations.get(&occupant.account).map(|entry| entry.affiliation)
 }
@@ -212,11 +212,11 @@ pub(crate) fn merge_replicas_by_row(
     let has_strangers_here = may_have_strangers(state, &other);
     let has_strangers_there = may_have_strangers(&other, state);
     let base = match (&state.fork, &other.fork) {
-        // if one copy is private and the other is an open namesake, the private room's settings and members
-        // win, because the merged room shows the private messages
+        // if one copy is members-only or has a password, and the other is a namesake open to all, the
+        // protected room's settings and members win, because the merged room shows the protected messages
         _ if is_open_namesake(&other, state) => None,
         _ if is_open_namesake(state, &other) => Some(state.stored.clone()),
-        // asks both copies: after thousands of changed affiliations, a copy forgets the common state
+        // tries both: after thousands of changed affiliations, a copy forgets the state before the split
         (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
         // Our copy has not noticed a split. Either its node was only stalled and has not lost the other
         // nodes, or its room was created independently. A common owner shows that it is the same room.
@@ -229,8 +229,8 @@ pub(crate) fn merge_replicas_by_row(
         if let Some((known, row)) = rows {
             theirs = merge::where_row_has_base((row, &base), &base, &other.stored);
             base = merge::where_row_has_base((row, &base), known, &base);
-            // The row might have the changes of a third side too. If this node was stalled, its own changes
-            // are older, so they must not win over the row.
+            // The row might have the changes of a third side of the split. If this node was stalled, its own
+            // changes are older, so they must not win over the row.
             let applied = if state.fork.is_some() { &base } else { known };
             let changes = merge::merge_changes(applied, &state.stored, row);
             merge::apply_merged_changes(state, changes, &mut step);
@@ -238,7 +238,7 @@ pub(crate) fn merge_replicas_by_row(
         let ours = state.stored.clone();
         let changes = merge::merge_changes(&base, &ours, &theirs);
         merge::apply_merged_changes(state, changes, &mut step);
-        // writes only what differs: writing a field again would undo a third side's later change
+        // writes only what differs: rewriting a field would undo a later change on a third side of the split
         step.row_before = Some(match rows {
             Some((_, row)) => row.clone(),
             None => merge::row_to_overwrite(&state.stored, &ours, &theirs),
@@ -253,7 +253,7 @@ pub(crate) fn merge_replicas_by_row(
     if has_strangers_here {
         left.extend(turn_away_strangers((&ours, &other), &ours.stored, &mut step));
         if !ours.stored.settings.password.is_empty() {
-            // with this value, `readmit` also refuses strangers when they return from a silent node
+            // makes `readmit` also refuse users who return from a silent node and never gave the password
             state.home.creation = Creation::MIXED;
         }
     }

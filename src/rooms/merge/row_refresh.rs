@@ -17,7 +17,7 @@ use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 impl RoomState {
-    /// Reads the rows of the room and of its occupants.
+    /// Reads what the room caches of its rows in `tables`, with its occupants' memberships and hats.
     pub(crate) fn read_rows(&self, access: RowAccess<'_>) -> Result<RowCache, StoreError> {
         let mut rows = RowCache::read(access, self.founder)?;
         if rows.may_have_account_rows() {
@@ -82,7 +82,7 @@ pub(crate) fn apply_rows(
 pub(crate) fn restore_owner(state: &mut RoomState, dedup_id: DedupId) -> Option<RoomStep> {
     let former = &state.home.rows.former_owners;
     let (latest, record) = former.iter().max_by_key(|(_, record)| record.removed_micros)?;
-    // if the remaining owner's account was deleted, it is not in `former`, and no owner is restored
+    // restores no owner if the latest removal left an owner whose account was deleted: it is not in `former`
     let (other, _) = former.iter().find(|(account, _)| *account == record.remaining)?;
     if !state.stored.settings.is_persistent || state.stored.owners().next().is_some() {
         return None;

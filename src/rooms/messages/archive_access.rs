@@ -9,8 +9,7 @@ use crate::handler::RoomHandler;
 
 impl RoomHandler<'_> {
     /// Checks that the sender of a request, who need not be an occupant, may read the room's archive. Stores
-    /// in `self.step.archive_access` whether the sender sees the authors' real addresses or only their
-    /// nicknames.
+    /// in `self.step.archive_access` whether the sender sees the authors' real addresses.
     pub(crate) fn handle_archive_query(&mut self) -> Result<(), StanzaError> {
         if !matches!(self.context.archive, RoomArchiveState::On(_)) {
             return Err(StanzaCondition::ServiceUnavailable.into());

@@ -1,6 +1,5 @@
 //! Keeps a room's history (the latest messages, which entering users get) in agreement with its archive: when
-//! the room is loaded, when the sides of a network split are merged, and when the archive gains messages
-//! late.
+//! the room is loaded, when the sides of a split are merged, and when the archive gains messages late.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -88,7 +87,7 @@ pub(crate) fn history_by_archive(
     let earlier = history_of(state, archived).into_iter().map(with_id);
     let is_own = |id: ArchiveId| own_ids.iter().any(|own| own.suffix == id.suffix);
     let earlier = earlier.filter(|(id, _)| id.is_some_and(is_own));
-    // new messages get the current step number, so that every session that enters later receives them
+    // added messages get the current step number, because an entering session gets those of earlier steps
     let mut merged: Vec<_> = earlier
         .chain(history_of(state, latest).into_iter().map(with_id))
         .map(|(id, past)| (id, HistoryMessage { step: state.steps, ..past }))
@@ -107,7 +106,7 @@ pub(crate) fn history_by_archive(
         let suffix = id.map(|id| id.suffix);
         let copy = merged.iter_mut().find(|(other, _)| other.map(|it| it.suffix) == suffix);
         if let Some(copy) = copy.filter(|_| is_archived(id)) {
-            // a tombstone wins over a text; otherwise the copy with the archive's id wins
+            // a retracted copy wins over one with text; otherwise the copy with the archive's id wins
             if (is_tombstone(&past), id == copy.0) >= (is_tombstone(&copy.1), id != copy.0) {
                 *copy = (id, past);
             }
@@ -207,9 +206,9 @@ fn identify(message: &Bytes, room: &BareJid) -> Option<(String, bool)> {
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
-/// Records the time of a merge or a readmission in `merged_micros`: the cluster time `now`, or the time of
-/// the latest message of the room or its copy `theirs`, if that is later. The returning sessions might lack
-/// any message up to that time. The backup node learns of it only with a new copy of the room.
+/// Records in `merged_micros` when the room has merged, or has taken lost sessions back. That is the cluster
+/// time `now`, or the time of the latest message of the room or its copy `theirs` if later: the returning
+/// sessions might lack any message up to then. The backup node gets it only with a new copy of the room.
 pub(crate) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, now: u64) {
     let latest = |copy: &RoomState| {
         let times = copy.history.iter().map(|past| micros_of(past, &copy.jid));
@@ -218,14 +217,14 @@ pub(crate) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, no
     state.home.merged_micros = latest(state).max(theirs.map_or(0, latest));
 }
 
-/// The time in the id of the oldest archived message in the history.
+/// The time in the archive id of the history's oldest archived message, in microseconds since 1970.
 pub(crate) fn oldest_micros(state: &RoomState) -> Option<u64> {
     state.history.iter().find_map(|past| Some(archive_id(past, &state.jid)?.micros))
 }
 
-/// Whether `past` was sent before the room was loaded. Occupants have entered later, so only readmitted ones
-/// (`merge::readmission`) can have missed it. Always `false` once the whole history was read from the
-/// archive.
+/// Whether `past` was sent before the room was loaded. Occupants have entered later, so only sessions that
+/// the room has taken back from a silent node (`merge::readmission`) can have missed it. Always `false` once
+/// the whole history was read from the archive.
 pub(crate) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {
     state.home.unread_before > 0 && micros_of(past, &state.jid) < state.home.unread_before
 }
@@ -242,8 +241,8 @@ pub(crate) fn merge_history(
     theirs: impl IntoIterator<Item = HistoryMessage>,
     dedup_id: DedupId,
 ) -> Option<RoomStep> {
-    // the other side numbers its steps separately, so its messages get this side's current number: every
-    // session that enters later must receive them
+    // the other side numbers its steps separately, so its messages get this side's current number: a session
+    // that enters later gets only the messages of steps before its entry
     let theirs = theirs.into_iter().map(|past| HistoryMessage { step: state.steps, ..past });
     let mut by_identity = BTreeMap::new();
     for (index, past) in state.history.iter().cloned().chain(theirs).enumerate() {
@@ -258,7 +257,7 @@ pub(crate) fn merge_history(
         };
         let unarchived = (past.at.saturating_mul(1_000_000), 0);
         let place = (archived.map_or(unarchived, |id| (id.micros, id.suffix)), index);
-        // of two copies of a message, a tombstone stays, or else the earlier copy, as in the archive
+        // of two copies of a message, a retracted one stays, or else the earlier one, as in the archive
         let rank = (is_tombstone, Reverse(place.0));
         if by_identity.get(&key).is_none_or(|(other, _, _)| rank > *other) {
             by_identity.insert(key, (rank, place, past));
@@ -295,7 +294,7 @@ pub(crate) fn without_erased(
         Some(copy.sent_at(past.at.saturating_mul(1_000_000)))
     };
     let copies = Vec::from_iter(state.history.iter().map(describe));
-    // if only single messages are erased, their tombstones stay, as in the archive
+    // if only single messages are erased, the textless placeholders of retracted ones stay, as in the archive
     let keeps_tombstones = erasures.iter().all(|one| matches!(one.scope, Scope::Message(_)));
     let is_kept = |(is_selected, copy): (bool, &Option<TextCopy>)| {
         !is_selected || keeps_tombstones && !copy.iter().any(TextCopy::has_text)
@@ -315,7 +314,7 @@ impl RoomState {
 }
 
 /// Replaces the history with `messages`, and returns the changes for the backup node. No `RoomChange` can
-/// empty a history, so if `messages` is empty, the backup node keeps its old messages until the next one.
+/// empty a history, so if `messages` is empty, the backup node keeps the old history until the next message.
 fn set_history(state: &mut RoomState, messages: Vec<HistoryMessage>) -> Vec<RoomChange> {
     if messages.is_empty() {
         state.clear_history();

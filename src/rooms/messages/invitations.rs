@@ -180,7 +180,7 @@ impl RoomHandler<'_> {
     /// is dropped silently, because an error would reveal who is in the room.
     fn decline(&mut self, decline: &Element) -> Result<(), StanzaError> {
         let affiliation = self.state.affiliation(&self.account());
-        // a user who was invited to a members-only room has become a member by that invitation
+        // a non-member cannot have been invited to a members-only room, because an invitation makes a member
         if !self.state.stored.settings.admits(affiliation) {
             return Err(StanzaCondition::Forbidden.into());
         }
@@ -189,7 +189,7 @@ impl RoomHandler<'_> {
             Some(occupant) => occupant.role,
             None => Role::initial(affiliation, self.state.stored.settings.is_moderated),
         };
-        // any user can send a refusal, invited or not, so its reason is allowed only if a private message is
+        // keeps the reason only if the sender may send private messages: even an uninvited user can decline
         let reason = reason(decline)?.filter(|_| self.check_private(role).is_ok());
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;

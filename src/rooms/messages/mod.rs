@@ -80,7 +80,7 @@ impl RoomHandler<'_> {
         }
         let retraction = retraction.map(|id| (id, self.retracted_by_author()));
         if let Some((id, retracted)) = &retraction {
-            // checks the message now, because nothing must fail after the tombstone is stored
+            // checks the stanza now, because nothing must fail after the archived message is retracted
             stanzas::without_room_elements(stanza)?;
             if !self.store_tombstone(id, retracted) {
                 return Ok(());
@@ -107,9 +107,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Counts a message against the flood limits, and returns an error above the limit. A client's automatic
-    /// signal, such as a typing notification, gets no error: the result is `false`, and the signal is
-    /// dropped.
+    /// Counts a message against the flood limits, and returns an error above the limit. For an automatic
+    /// message of a client, such as a typing notification, returns `false` instead: it is dropped silently.
     fn admit_message(&mut self, content: Content) -> Result<bool, StanzaError> {
         match content {
             Content::Signal if self.origin == Origin::User => Ok(self.admit(Traffic::Signal)),
@@ -255,7 +254,6 @@ impl RoomHandler<'_> {
             return;
         }
         bytes_left -= message.len();
-        // count the messages that stay, the latest first
         let mut remaining = 0;
         for past in self.state.history.iter().rev().take(config.history_max - 1) {
             let Some(rest) = bytes_left.checked_sub(past.message.len()) else { break };
@@ -265,7 +263,7 @@ impl RoomHandler<'_> {
         let removed = self.state.history.len() - remaining;
         let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
-        // the first message clears the backup node's history, which might be left from a former room
+        // the first message clears the backup node's history, in case an ended room of this name has left one
         let removed = if self.state.history.is_empty() { u32::MAX } else { removed };
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }

@@ -137,9 +137,8 @@ fn erased(original: &Bytes, room: &BareJid) -> Option<ErasedMessage> {
     Some(ErasedMessage::of(&message, true).with_archive_ids(stanza_id_of(original, room)))
 }
 
-/// Returns one entry for each of `messages`, which are ordered oldest first. The entry is a tombstone with
-/// the element `retracted` if the message is `original` or another version of it (XEP-0308), and otherwise
-/// `None`.
+/// For each of `messages`, oldest first, returns a tombstone (XEP-0424) with the element `retracted` if the
+/// message is `original` or another version of it (XEP-0308), and otherwise `None`.
 pub(crate) fn tombstones_among<'a>(
     messages: impl Iterator<Item = &'a Bytes> + Clone,
     room: &BareJid,
@@ -162,7 +161,7 @@ pub(crate) fn tombstones_among<'a>(
     messages.zip(selected).map(replace).collect()
 }
 
-/// The element that a tombstone has in place of the content.
+/// The `<retracted/>` element that a retracted message has in place of its content.
 pub(crate) fn retracted_in(tombstone: &Bytes) -> Option<Element> {
     children_of(tombstone).into_iter().find(|element| element.is("retracted", RETRACTION))
 }
@@ -202,7 +201,7 @@ impl RoomHandler<'_> {
     /// `forbidden` if another account has written that message.
     pub(super) fn own_retraction(&self, author: &Occupant) -> Result<Option<String>, StanzaError> {
         let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
-        // prefers the history, because a failed earlier attempt might have left a tombstone in the archive
+        // prefers the history, because a failed earlier attempt might have retracted the archived copy
         let message = self.history_message(&id).or(self.context.archived_message);
         // reads the stanza id from the message, because the retraction might name its `<origin-id/>`
         let id = message.and_then(|message| stanza_id_of(message, &self.state.jid)).unwrap_or(id);
@@ -247,7 +246,7 @@ impl RoomHandler<'_> {
         message.is_some_and(|message| retracted_id(&message).is_some())
     }
 
-    /// The `<retracted/>` element for the tombstone of the message that [`Self::own_retraction`] has found.
+    /// The `<retracted/>` element that replaces the content of the message found by [`Self::own_retraction`].
     pub(super) fn retracted_by_author(&self) -> Element {
         let own_id = self.input.stanza.id.as_deref();
         let own_id = own_id.filter(|own| ID_LIMIT.check(own.len()).is_ok()).unwrap_or_default();
@@ -256,8 +255,8 @@ impl RoomHandler<'_> {
             .attr("stamp", utc(self.context.now))
     }
 
-    /// The `<retracted/>` element for the tombstone of the message that [`Self::retraction_by_room`] has
-    /// found. It also says who has moderated the message, and why.
+    /// The `<retracted/>` element that replaces the content of the message found by
+    /// [`Self::retraction_by_room`]. It also says who has moderated the message, and why.
     pub(crate) fn retracted_by_room(&self) -> Element {
         let children = self.input.stanza.elements().unwrap_or_default();
         let retract = children.into_iter().find(|child| child.is("retract", RETRACTION));
@@ -269,8 +268,8 @@ impl RoomHandler<'_> {
         details.fold(self.retracted_by_author(), Element::child)
     }
 
-    /// Asks the room service to replace the archived message `id` with a tombstone. Returns `false` if the
-    /// caller must stop: the stanza is then handled again after the write.
+    /// Asks the room service to replace the archived message `id` with a tombstone (XEP-0424). Returns
+    /// `false` if the caller must stop: the stanza is then handled again after the write.
     pub(crate) fn store_tombstone(&mut self, id: &str, retracted: &Element) -> bool {
         let archived = self.context.archived_message;
         let archived = archived.and_then(|message| tombstone(message, &self.state.jid, retracted));
@@ -320,8 +319,8 @@ impl RoomHandler<'_> {
         ID_LIMIT.check_text(Some(&id))?;
         REASON_LIMIT.check_text(reason.as_deref())?;
         let dedup_id = self.input.dedup_id;
-        // the retraction's `id` is not its archive id, because the tombstone contains the `id`, and is stored
-        // before the archive position is known
+        // the retraction's `id` cannot be its archive id: the retracted message is stored with a reference to
+        // this `id` before the retraction's position in the archive is known
         let retraction_id = format!("{dedup_id:016x}");
         let (position, stanza_id) = match self.context.archive {
             RoomArchiveState::On(position) => {
@@ -383,9 +382,9 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Replaces the history message that has this id, and its corrections, with tombstones. Returns `false`
-    /// if the history has no such message. A [`RoomChange`] can only remove at the history's start and append
-    /// at its end, so this function removes all messages and appends them again.
+    /// Replaces the history message that has this id, and its corrections, with tombstones (XEP-0424).
+    /// Returns `false` if the history has no such message. A [`RoomChange`] can only remove at the history's
+    /// start and append at its end, so this function removes all messages and appends them again.
     pub(crate) fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let history = self.state.history.iter().map(|past| &past.message);

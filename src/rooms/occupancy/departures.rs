@@ -12,7 +12,7 @@ use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomStep};
 
-/// The maximum number of stanzas that one step sends to announce the exits of departed occupants.
+/// The maximum number of stanzas that one step sends to announce the exits of removed occupants.
 const SLICE_STANZAS: usize = STANZAS_MAX / 4;
 
 impl RoomHandler<'_> {
@@ -28,7 +28,7 @@ pub(crate) fn slice_count(state: &RoomState) -> usize {
     (SLICE_STANZAS / state.session_count().max(1)).max(1)
 }
 
-/// Announces the exits of some departed occupants, and removes these occupants from the state.
+/// Announces the exits of some occupants who were removed earlier, and drops them from the state.
 pub(crate) fn announce_departures(state: &mut RoomState, dedup_id: DedupId) -> RoomStep {
     let departed: Vec<Occupant> = state.departed().take(slice_count(state)).cloned().collect();
     let mut step = RoomStep::new(dedup_id);

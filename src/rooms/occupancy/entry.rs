@@ -92,7 +92,7 @@ impl RoomHandler<'_> {
             self.send_welcome(Vec::new(), x);
         }
         let (details, is_again) = (PresenceDetails::default(), x.is_some());
-        // above the flood limit, the presence is passed on later: an error would make the client leave
+        // above the flood limit, the presence is delayed, not refused: an error would make the client leave
         if self.admit(Traffic::Presence) {
             self.state.home.withheld_presence.remove(after.address.resource());
             let own = if is_again { SelfPresence::InWelcome } else { SelfPresence::Answer };

@@ -95,9 +95,8 @@ impl RoomHandler<'_> {
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
 
-    /// Removes the guest (anonymous login) that has `nick`, if that guest has lost its connection. A guest
-    /// that reloads its web page gets a new address, so the room would otherwise refuse it its former
-    /// nickname.
+    /// Removes the guest (anonymous login) that has `nick`, if it has lost its connection. A guest that
+    /// reloads its web page gets a new address, so the room would otherwise refuse it its former nickname.
     pub(super) fn free_abandoned_nick(&mut self, nick: &str) {
         if self.context.is_nick_abandoned
             && let Some(guest) = self.state.rival_guest(&self.from, nick).cloned()
@@ -154,7 +153,7 @@ impl RoomHandler<'_> {
 
     /// Handles an error that was returned for a stanza from the room. If the error means that the occupant's
     /// session is unreachable, the session is removed from the room. After a permanent error from the bare
-    /// address of an absent account, the room stops sending its messages to that account.
+    /// address of an account outside the room, the room stops forwarding messages to it.
     pub(crate) fn handle_delivery_error(&mut self) -> Result<(), StanzaError> {
         let elements = self.input.stanza.elements().unwrap_or_default();
         let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else {

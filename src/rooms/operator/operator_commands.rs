@@ -455,8 +455,8 @@ async fn invite(router: &Router, new: RoomInvitation) -> ActionResult {
     done(message)
 }
 
-/// For an invitee outside the caller's domains: checks the invitation's texts (the room's name and the
-/// reason) against the filter and the invitee's rules. Returns the reason to send, or `None` if the
+/// For an invitee whose domain the caller does not administer: checks the invitation's texts (the room's name
+/// and the reason) against the filter and the invitee's rules. Returns the reason to send, or `None` if the
 /// invitation is dropped without telling the caller.
 async fn reason_for_outsider(
     router: &Router,

@@ -2,14 +2,14 @@
 
 use jabiru_router::archive::rooms::Founder;
 
-/// Identifies one creation of a room: a random number if nodes were absent at the time, and otherwise 0. If
-/// two rooms were created without knowledge of each other, at least one of them has a random number.
+/// Tells apart rooms of one name and founder: a random number if nodes were absent when the room was created,
+/// and otherwise 0. Of two rooms created without knowledge of each other, at least one has a random number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Creation(pub(crate) u32);
 
 impl Creation {
-    /// A value that matches no creation, not even itself. Used for a row whose fields might come from two
-    /// creations, and for a room that has taken over the password of a namesake.
+    /// A value that matches none, not even itself. Used for a row whose fields might come from two separately
+    /// created rooms, and for a room that has taken over the password of a namesake.
     pub(crate) const MIXED: Self = Self(u32::MAX);
 
     /// Whether both values certainly belong to the same room. Unrelated rooms can both be [`Self::MIXED`].
@@ -21,7 +21,7 @@ impl Creation {
         Self((rand::random::<u32>() >> 1).max(1))
     }
 
-    /// Appends the creation and the founder to a postcard-encoded value. Appends nothing without a founder.
+    /// Appends `self` and the founder to a postcard-encoded value. Appends nothing without a founder.
     pub(crate) fn append_to(self, value: Vec<u8>, founder: Founder) -> Vec<u8> {
         if founder == Founder::ANY {
             return value;

@@ -1,8 +1,7 @@
 //! Data types of a room: occupants, affiliations, messages, and what is stored if the room is
 //! persistent.
 //!
-//! A room processes one event at a time, such as a stanza. The result of each event is called a
-//! step (`RoomStep`), and steps are numbered consecutively.
+//! A room processes one event at a time, such as a stanza. Each result is a numbered step (`RoomStep`).
 
 pub mod closed_room;
 pub(crate) mod creation;
@@ -104,7 +103,7 @@ pub(super) struct LostSession {
     /// The role that the occupant would have got by entering at the time of the loss. If entering gives the
     /// same role at the readmission, the occupant gets its former role back.
     pub(super) entry_role: Role,
-    /// The number of a step up to which the session has received all messages.
+    /// The session has certainly received the messages of all steps up to this one.
     pub(super) step: u64,
     /// The founder of the room that the session was in.
     pub(super) founder: u32,

@@ -1,6 +1,6 @@
 //! Which nicknames are valid, and which count as the same (XEP-0045 §7.2.8, §14.6, §17.1).
 //!
-//! A nickname is stored and shown as its user has written it. Only comparisons fold it.
+//! A nickname is stored and shown as its user has written it. Only comparisons normalise (fold) it.
 
 use jabiru_sasl::hash::HashFunction;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -48,12 +48,12 @@ impl FoldedNick {
         }
     }
 
-    /// The key of the nickname in a table. A hash, because folding can make a text much longer.
+    /// The key of the nickname in a table. A hash, because the normalised form can be much longer.
     pub(crate) fn key(&self) -> Vec<u8> {
         HashFunction::Sha256.digest(self.0.as_bytes()).iter().copied().take(16).collect()
     }
 
-    /// Whether folding `nick` gives this nickname. Does not allocate, because it runs for all occupants and
+    /// Whether `nick` counts as the same nickname. Does not allocate, because it runs for all occupants and
     /// members whenever a user enters.
     pub(crate) fn matches(&self, nick: &str) -> bool {
         match is_plain(nick) {
@@ -63,7 +63,7 @@ impl FoldedNick {
     }
 }
 
-/// Whether folding changes at most the case of ASCII letters.
+/// Whether `FoldedNick::of` would change at most the case of ASCII letters.
 fn is_plain(nick: &str) -> bool {
     nick.bytes().all(|byte| byte.is_ascii_graphic())
 }

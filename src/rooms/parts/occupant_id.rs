@@ -62,8 +62,8 @@ pub(crate) fn message_tag(secret: &[u8], to: &Jid, account: &BareJid, message: &
     DedupId::from_bits(first_bits(&HashFunction::Sha256.hmac(secret, &named)))
 }
 
-/// Returns the two values that the `name_tag` in an occupant id can have: the id's first half as it is, if
-/// the account has no nonce, and that half unmasked, if it has one.
+/// Returns the two candidates for the hash of room and account (`name_tag`) in an occupant id: the id's first
+/// half as it is, if the account has no nonce, and that half unmasked, if it has one.
 pub(crate) fn name_tags_in(secret: &[u8], id: &str) -> Option<[u64; 2]> {
     let (first, second) = id.split_at_checked(16)?;
     let first = u64::from_str_radix(first, 16).ok()?;

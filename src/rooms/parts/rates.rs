@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 const MINUTE_MILLIS: u64 = 60_000;
 
-/// If a room has counters for at least this many accounts, it drops the expired ones once a minute.
+/// If a room has counters for at least this many accounts, it drops the expired counters once a minute.
 const SWEPT_MIN: usize = 256;
 
 /// The maximum number of accounts with counters in one room. Further accounts have no flood limits.
@@ -19,7 +19,7 @@ const ACCOUNTS_MAX: usize = 50_000;
 /// [`ACCOUNTS_MAX`] addresses of usual length.
 const ENCODED_BYTES_MAX: usize = 4 << 20;
 
-/// A kind of stanza with a limit of its own.
+/// A kind of stanza with a flood limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Traffic {
     /// What a person sends: texts, reactions and invitations.
@@ -32,7 +32,7 @@ pub(crate) enum Traffic {
     Request,
 }
 
-/// The counters of one account. All are times, in milliseconds since 1970.
+/// The flood counters of one account. All are times, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct AccountRates {
     /// For each kind of [`Traffic`], the time at which the account can send a full burst again.
@@ -94,7 +94,7 @@ impl Rates {
         self.encode_some(account.and_then(|account| self.accounts.get_key_value(&account)))
     }
 
-    /// Encodes all counts. Empty if there are none.
+    /// Encodes the flood counters of all accounts. Empty if there are none.
     pub(crate) fn encode(&self) -> Vec<u8> {
         self.encode_some(&self.accounts)
     }

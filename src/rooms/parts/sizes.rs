@@ -21,7 +21,7 @@ pub(crate) struct Sizes {
     pub(crate) row: usize,
     pub(crate) occupants: usize,
     pub(crate) history: usize,
-    /// The number of entries with the affiliation `member` in the room's own row.
+    /// The number of entries with the affiliation `member` in the room's row in `ROOMS`.
     pub(crate) members: usize,
     /// The number of removed occupants whose exit is not announced yet (`departures`).
     pub(crate) departed: usize,

@@ -35,12 +35,12 @@ pub enum EventNode {
 }
 
 impl EventNode {
-    /// The default events of a subscriber. [`Self::Subscribers`] is left out, because in a group it would
-    /// only repeat the changes of affiliations.
+    /// The default events of a subscriber. [`Self::Subscribers`] is left out, because in a room that
+    /// subscribes all its members it would only repeat the changes of affiliations.
     pub const USUAL: [Self; 5] =
         [Self::Messages, Self::Subject, Self::Affiliations, Self::Config, Self::System];
 
-    /// The part of the event node's URI after `NODE_PREFIX`.
+    /// The part of this event kind's URI after `NODE_PREFIX`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Messages => "messages",
@@ -100,13 +100,13 @@ pub struct Subscriber {
 /// Which subscribers get an event. Part of the protocol between nodes: append new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubscriberChoice {
-    /// All subscribers of this event node.
+    /// All subscribers of this kind of event.
     All(EventNode),
-    /// The subscribers of this event node who are allowed to see real addresses.
+    /// The subscribers of this kind of event who are allowed to see real addresses.
     SeeingAddresses(EventNode),
-    /// The subscribers of this event node who are not allowed to see real addresses.
+    /// The subscribers of this kind of event who are not allowed to see real addresses.
     NotSeeingAddresses(EventNode),
-    /// Exactly these accounts, whose subscriptions the step ends.
+    /// Exactly these accounts. Used for those whose subscriptions end in the same step.
     Former(Vec<BareJid>),
 }
 

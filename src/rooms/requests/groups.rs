@@ -12,7 +12,7 @@ use crate::membership::account_rooms::unregistered;
 use crate::requests::{self, FormFields, NewGroup, RoomRequest};
 use crate::settings::options::{ALLOW_SUBSCRIPTION, SUBSCRIBE_MEMBERS};
 
-/// The default settings of a group. The caller can override them.
+/// The default settings of a room that `create` makes. The caller can override them.
 const SETTINGS: [(&str, &str); 4] = [
     ("muc#roomconfig_membersonly", "true"),
     ("muc#roomconfig_publicroom", "false"),
@@ -84,7 +84,7 @@ pub async fn check_willing(
 ) -> ActionResult<()> {
     let accounts = accounts.iter().filter(|one| !owners.is_empty() && modules.serves(one.domain()));
     modules.durable.load_all(accounts.clone().map(BareJid::as_str).collect::<Vec<_>>()).await;
-    // skips accounts outside the caller's domains: the caller must not learn whom they block
+    // skips accounts in domains that the caller does not administer: it must not learn whom they block
     for account in accounts.filter(|account| Reach::current().has(account.as_str())) {
         for owner in owners {
             let verdict = modules.may_reach(Way::Shown { account, sender: owner.as_jid() });

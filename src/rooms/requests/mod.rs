@@ -97,7 +97,7 @@ pub enum RoomRequest {
     },
     /// Return the membership of this account in the room.
     Membership(BareJid),
-    /// List the room's options that the answer to [`Self::Show`] leaves out.
+    /// List the room's settings that the answer to [`Self::Show`] leaves out.
     FurtherOptions,
     /// List the messages that a user gets on entering.
     History,
@@ -124,7 +124,7 @@ pub enum RoomRequest {
         /// The maximum length of the page.
         limit: usize,
     },
-    /// Create a group, or complete a group that a failed request has only partly created.
+    /// Create a room with subscribed and invited members, or complete one that a failed request has begun.
     CreateGroup(NewGroup),
     /// Carry out a request of a caller who administers only some domains.
     Limited {
@@ -335,7 +335,8 @@ pub async fn send(
     send_limited(modules, room, request, outsiders).await
 }
 
-/// Changes an account's affiliation. If the account is outside the caller's domains, it is not subscribed.
+/// Changes an account's affiliation. If the caller does not administer the account's domain, the room does
+/// not subscribe the account.
 ///
 /// # Errors
 /// [`RoomError`].
@@ -352,7 +353,7 @@ pub async fn set_affiliation(
     }
 }
 
-/// Changes the affiliation of an account outside the caller's domains. The room does not subscribe it.
+/// Changes the affiliation of an account whose domain the caller does not administer, without subscribing it.
 pub(super) async fn set_affiliation_of_outsider(
     modules: &Modules,
     room: &str,

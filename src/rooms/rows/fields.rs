@@ -18,8 +18,7 @@ use crate::parts::closed_room::{ClosedRoom, persistent_room};
 use crate::rows::restored_affiliations::AFFILIATIONS;
 use crate::settings::RoomSettings;
 
-/// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the time of each field's
-/// change.
+/// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with each field's time of change.
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .with_need(Need::Optional)
     .merged_by_fields(split, join)
@@ -194,7 +193,7 @@ fn owners(parts: &FieldValues) -> Vec<u8> {
 }
 
 /// Whether the `earlier` value of a field wins over the `later` one, if both sides of a split have created
-/// the room. An affiliation wins only if it is a ban. A setting that opens the room up (public, whois,
+/// the room. An earlier affiliation wins only if it is a ban. An earlier permission (public, whois,
 /// invitations, subject) wins if it is off. Any other earlier value wins if the later one is unset.
 fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
     // `false`, 0, an empty text, and `AddressViewers::Moderators`

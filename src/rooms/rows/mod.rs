@@ -1,5 +1,5 @@
-//! What is stored of a room: its own row (`fields`), its further rows (`tables`), and how its home
-//! node reads and caches them.
+//! What is stored of a room: its row in `ROOMS` (`fields`), the rows of its members, subscribers, hats and
+//! options (`tables`), and how its home node reads and caches them.
 
 pub mod fields;
 pub mod granted;

@@ -27,23 +27,23 @@ use crate::settings::options::{OPTION_FIELDS, RoomOptions};
 pub struct RowAccess<'a> {
     /// The room's rows; `None` if the room is handled without a store.
     pub rows: Option<&'a OwnerRows<'a>>,
-    /// Whether the stanza's changes are stored already, so that this is the second pass.
+    /// Whether the stanza's changes are stored already, so that the room is handling it the second time.
     pub is_stored: bool,
 }
 
 impl<'a> RowAccess<'a> {
-    /// Access for reading, or for the first pass.
+    /// Access for reading, or for handling a stanza whose changes are not stored yet.
     pub fn of(rows: &'a OwnerRows<'a>) -> Self {
         Self { rows: Some(rows), ..Self::default() }
     }
 
-    /// Whether this is the first pass, in which changes are only planned. `false` without access to rows.
+    /// Whether the stanza's changes have yet to be stored. `false` without access to rows.
     pub(crate) fn is_first_pass(self) -> bool {
         self.rows.is_some() && !self.is_stored
     }
 
-    /// Whether a request has to **restate** its values: to write them even if this node's rows already have
-    /// them. This is needed while other nodes might have changes that this node lacks.
+    /// Whether a request must write its values even if this node's rows already have them. This is needed
+    /// while other nodes might have changes that this node lacks.
     pub(crate) fn must_restate(self) -> bool {
         !self.is_stored && self.rows.is_some_and(OwnerRows::may_be_stale)
     }
@@ -197,13 +197,13 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Writes the row of an option. An empty `value` stands for the default, which needs no row.
+    /// Writes the row of one setting in `RoomOptions`. An empty `value` is the default, which needs no row.
     fn write_option(&mut self, founder: Founder, name: &str, value: String) {
         let row = (!value.is_empty()).then_some(Granted(Detail(value), founder));
         self.write(&DETAILS, name, row.as_ref());
     }
 
-    /// Records whether an owner has changed the room from private to open ([`opened_key`]).
+    /// Records whether an owner has opened a members-only or password-protected room to all ([`opened_key`]).
     pub(crate) fn set_opened(
         &mut self,
         founder: Founder,
@@ -217,8 +217,8 @@ impl<'a> RowChanges<'a> {
         Ok(())
     }
 
-    /// Writes the row of [`tag_key`], so that the room shows archived messages with this tag. No row is
-    /// needed if the tag is the room's founder.
+    /// Writes the row of [`tag_key`], so that the room shows the archived messages that are marked with `tag`
+    /// (`RoomState::message_tag`). No row is needed if the tag is the room's founder.
     pub(crate) fn keep_tag(&mut self, founder: Founder, tag: Founder) {
         if tag != founder {
             let row = Granted(Detail(String::new()), founder);

@@ -31,7 +31,7 @@ pub(crate) struct AccountRows {
 /// The cached rows of a room. The default is a room without rows.
 #[derive(Debug, Clone, Default)]
 pub struct RowCache {
-    /// The room's options.
+    /// The room's settings that are stored in `DETAILS`, not in `ROOMS`.
     pub options: RoomOptions,
     /// The founder of the room for which the rows were read.
     pub(crate) founder: Founder,
@@ -53,9 +53,9 @@ pub(crate) struct HomeState {
     pub(crate) rows: RowCache,
     /// The flood counters. The backup node has them too.
     pub(crate) rates: Rates,
-    /// The nicknames whose latest presence exceeded the flood limit, and has not been sent to the others yet.
+    /// The nicknames whose latest presence has not been broadcast yet, because it exceeded the flood limit.
     pub(crate) withheld_presence: BTreeSet<Box<str>>,
-    /// A value that changes whenever the affiliations in the room's own row do. `None` until it is needed.
+    /// A value that changes whenever the affiliations in `ROOMS` do. `None` until it is needed.
     pub(crate) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(crate) use_recorded_at: u64,
@@ -135,7 +135,7 @@ impl RowCache {
         self.details.get(counted.key()).and_then(|Detail(number)| number.parse().ok()).unwrap_or(0)
     }
 
-    /// Returns the time of this room's creation, if it has replaced an ended room of the same name.
+    /// When this room was created in place of an ended room of the same name, in microseconds since 1970.
     pub(crate) fn succession_micros(&self) -> Option<u64> {
         self.details.get(&succession_key(self.founder))?.0.parse().ok()
     }
@@ -144,7 +144,7 @@ impl RowCache {
         self.may_have(Counted::Members) || self.may_have(Counted::Wearers)
     }
 
-    /// Reads an account's membership and hats into the cache, if necessary. The account is then **learnt**.
+    /// Reads an account's row in `MEMBERS` and its hats into the cache, unless they are there already.
     pub(crate) fn learn(
         &mut self,
         access: RowAccess<'_>,

@@ -16,7 +16,7 @@ use crate::parts::AffiliationEntry;
 use crate::parts::subscriber::Subscriber;
 use crate::rows::granted::Granted;
 
-/// Members of a large room, by account. An entry in the room's own row takes precedence.
+/// Members of a large room, by account. An entry in the room's row in `ROOMS` takes precedence.
 pub const MEMBERS: OwnerTable<BareJid, Granted<AffiliationEntry>> =
     OwnerTable::of_names(150, "members of rooms")
         .with_need(Need::Optional)
@@ -34,8 +34,8 @@ pub const SUBSCRIBERS: OwnerTable<BareJid, Granted<Subscriber>> =
         .with_need(Need::Optional)
         .granting(key_names_account);
 
-/// The holders of the nicknames in [`MEMBERS`] and [`REGISTRATIONS`], by the nickname's hash. An entry might
-/// be outdated.
+/// The accounts that have reserved nicknames in [`MEMBERS`] and [`REGISTRATIONS`], by the nickname's hash. An
+/// entry might be outdated.
 pub const NICKS: OwnerTable<[u8], NickHolder> =
     OwnerTable::of_names(152, "nicknames in rooms").with_need(Need::Optional);
 
@@ -50,7 +50,7 @@ pub const HATS: OwnerTable<str, Granted<Hat>> =
 pub const ACCOUNT_ROOMS: OwnerTable<BareJid, ()> =
     OwnerTable::of_names(155, "rooms of accounts").with_need(Need::Optional);
 
-/// The hats that an account wears in a room.
+/// The hats (XEP-0317) that an account has in a room.
 pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
     OwnerTable::of_names(156, "worn hats").with_need(Need::Optional).granting(key_names_account);
 
@@ -118,14 +118,14 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     DOMAIN_NICK_HOLDERS.schema(),
 ];
 
-/// The key in [`DETAILS`] of the time at which a room was created in place of a room that had ended. Absent
-/// nodes might still run the ended room, so a merge never lowers this time.
+/// The key in [`DETAILS`] of the time at which a room was created in place of an ended one, whose messages it
+/// hides. Absent nodes might still run the ended room, so a merge never lowers this time.
 pub(crate) fn succession_key(founder: Founder) -> String {
     format!("succession {}", founder.0)
 }
 
-/// The key of an empty row in [`DETAILS`] which records that an owner has changed the room from private to
-/// open (`merge::namesakes`).
+/// The key of an empty row in [`DETAILS`] which records that an owner has opened a members-only or
+/// password-protected room to all (`merge::namesakes`).
 pub(crate) fn opened_key(founder: Founder) -> String {
     format!("opened {}", founder.0)
 }

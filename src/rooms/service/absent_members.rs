@@ -2,8 +2,9 @@
 //! notification and then reads the room's archive. An account on another server gets the message at its bare
 //! address, if it has asked for that.
 //!
-//! Handling a message only records it. A task then makes a **pass** over the room's members, and sends each
-//! node a list of the accounts whose home node it is. Messages that arrive meanwhile share the next pass.
+//! When the room handles a message, this module only records it. A task then makes a **notification pass**:
+//! it goes through the room's members, and sends each node a list of the accounts whose home node it is.
+//! Messages that arrive meanwhile share the next pass.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -48,22 +49,23 @@ pub(super) const WAKE: Service<WakeRequest, ()> =
 
 // The limits of this file are unmeasured defaults.
 
-/// The pause after a pass lasts ten times as long as the pass took, but stays within these bounds.
+/// After notifying a room's absent members, the room's task pauses for ten times as long as the notifying
+/// took. These are the bounds of that pause.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The number of passes that a node makes at a time. Further ones wait.
+/// The number of rooms whose absent members a node notifies at a time. Further rooms wait.
 const PASSES_MAX: usize = 128;
 
-/// A pass handles members in batches of this size. For each batch, it sends one request to each home node.
+/// Absent members are notified in batches of this size, with one request to each home node for each batch.
 const REQUEST_MEMBERS_MAX: usize = 10_000;
 
-/// The maximum number of authors that are remembered until the next pass. Further authors are woken even for
-/// their own messages.
+/// The maximum number of authors whose messages are counted until absent members are next notified. Further
+/// authors are notified even of their own messages.
 const AUTHORS_MAX: usize = 1_000;
 
-/// A pass keeps the last message of at most this many authors, as texts for notifications. If a member blocks
-/// all of these authors, its devices are woken without a text.
+/// The last messages of at most this many authors are kept, as texts for push notifications. If a member
+/// blocks all of these authors, its devices are woken without a text.
 const LATEST_MAX: usize = 8;
 
 /// The maximum number of absent accounts on other servers that get a room's messages. It equals the largest
@@ -90,15 +92,15 @@ pub(super) struct AbsentMember {
     pub(super) messages: u32,
     /// The resources of the devices that have got the messages.
     pub(super) present: Vec<Box<str>>,
-    /// The account has asked for notifications, so it needs no bookmark with `autojoin`.
+    /// Whether the account has asked for notifications. If not, it needs a bookmark with `autojoin`.
     pub(super) has_asked: bool,
 }
 
-/// The messages of a room since its last pass.
+/// The messages of a room of which its absent members have not been notified yet.
 #[derive(Debug, Default)]
 struct Said {
     count: u32,
-    /// How many of them are retractions and reactions. These are forwarded, but wake no device.
+    /// How many of them are retractions and reactions. These go to other servers, but wake no device.
     amendment_count: u32,
     by_author: HashMap<BareJid, u32>,
     /// The sessions that have got the last message.
@@ -109,7 +111,7 @@ struct Said {
     erased: Vec<Bytes>,
 }
 
-/// A room that has a task for its passes.
+/// A room for which a task is running that notifies its absent members.
 #[derive(Debug, Default)]
 struct WakingRoom {
     said: Said,
@@ -117,7 +119,7 @@ struct WakingRoom {
     is_in_pass: bool,
 }
 
-/// The terms on which an account has asked to be told of a room's messages while it is away.
+/// An account's request to be told of a room's messages while it is away: a registration, or MUC/Sub.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Subscription {
     is_member: bool,
@@ -126,7 +128,7 @@ pub(super) struct Subscription {
     has_events: bool,
 }
 
-/// The part of the room service that tells absent members of messages.
+/// The part of the room service that notifies members who are not in a room of its new messages.
 #[derive(Debug)]
 pub(super) struct Wakes {
     pub(super) service: ServiceRef,
@@ -151,7 +153,8 @@ impl Wakes {
         self.rooms.lock().values().filter(|room| room.said.count > 0 || room.is_in_pass).count()
     }
 
-    /// Calls `update` with the room's texts for other servers. Returns `None` if no task makes passes for it.
+    /// Calls `update` with the room's messages that wait to be forwarded to absent accounts on other servers.
+    /// Returns `None` if no task is notifying the room's absent members.
     pub(super) fn with_texts<T>(
         &self,
         room: &BareJid,
@@ -160,7 +163,7 @@ impl Wakes {
         self.rooms.lock().get_mut(room).map(|room| update(&mut room.texts))
     }
 
-    /// Drops the erased texts that wait for a room's next pass. Devices are still woken, but without a text.
+    /// Drops erased texts from a room's pending notifications. Devices are still woken, but without a text.
     pub(super) fn erase(&self, room: &BareJid, erasures: &ErasureSet) {
         if let Some(WakingRoom { said, texts, .. }) = self.rooms.lock().get_mut(room) {
             texts.erase(erasures);
@@ -174,7 +177,7 @@ impl Wakes {
         }
     }
 
-    /// Takes the messages for a pass. If there are none, returns `None`, and the room's task must end.
+    /// Takes the messages to notify absent members of. Returns `None` if there are none: the task must end.
     fn begin_pass(&self, name: &BareJid) -> Option<(Said, VecDeque<Text>)> {
         let mut rooms = self.rooms.lock();
         let room = rooms.get_mut(name)?;
@@ -202,7 +205,7 @@ impl Said {
             self.latest.truncate(LATEST_MAX - 1);
             self.latest.insert(0, message.clone());
         } else if self.latest.len() < 2 {
-            // a key exchange wakes no device, so it goes to the end of the list, and displaces no text
+            // an encryption key exchange wakes no device, so it goes last, and pushes no text out of the list
             self.latest.push(message.clone());
         }
         if self.by_author.len() < AUTHORS_MAX || self.by_author.contains_key(&author) {
@@ -222,7 +225,7 @@ impl Said {
 }
 
 impl Wakes {
-    /// Records a message for the next pass over the absent members, and starts the room's task if none runs.
+    /// Records a message of which absent members must be notified, and starts the room's task if none runs.
     pub(super) fn tell_absent_members(
         self: &Arc<Self>,
         room: &BareJid,
@@ -439,7 +442,7 @@ impl Wakes {
             let of_others = latest.iter().filter(|one| one.author.as_ref() != Some(account));
             let allowed = Vec::from_iter(of_others.clone().filter(may_wake));
             let is_any_withheld = allowed.len() < of_others.count();
-            // if the account blocks an author, the count of the others' messages is unknown: assumes one each
+            // if an author is blocked, the number of unblocked messages is unknown: assumes one per author
             let messages = if is_any_withheld { allowed.len().max(1) } else { *messages as usize };
             let may_have_more = !is_any_withheld || latest.len() >= LATEST_MAX;
             let fallback = || Some(&unknown).filter(|it| may_have_more && may_wake(it));
@@ -465,14 +468,14 @@ impl Wakes {
         if texts.is_empty() || readers.is_empty() {
             return;
         }
-        // waits for pending steps, because they add their newly admitted accounts to `newcomers` only when
-        // their effects are released
+        // waits for the room's pending steps: an account that a step admits must not get earlier texts, but
+        // is added to `newcomers` only when the step's effects are released
         self.wait_for_effects(room).await;
         let Some(newcomers) = self.with_texts(room, |texts| texts.newcomers()) else {
             return;
         };
         for text in texts {
-            // skips a text that was erased after this pass had taken it: a pass can take long
+            // skips a text that was erased after `begin_pass` had taken it, which can be long ago
             let recent = self.service.router.erasures.recent();
             let recent = recent.filter(|recent| recent.has_owner(room.as_str()));
             let copy = || Some(copy_of(&text.said.message)?.kept_since(u64::MAX));

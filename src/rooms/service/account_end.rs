@@ -38,7 +38,7 @@ use crate::state::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
 const OWNERS_PER_PAGE: usize = 200;
 
 impl AccountEndListener for MucService {
-    /// Finds the persistent rooms that have data of the ended accounts, whether the rooms are loaded or not.
+    /// Finds the persistent rooms that have data of the removed accounts, whether in memory or only on disk.
     fn begin(
         self: Arc<Self>,
         modules: Arc<Modules>,
@@ -46,8 +46,7 @@ impl AccountEndListener for MucService {
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
             self.release_nicks(&ended).await?;
-            // searches the members' rows last, because an entry might move there during the search, from the
-            // room's own row or from a note (`own_rows`)
+            // searches `MEMBERS` last, because an entry might move there meanwhile from `ROOMS` or `OWN_ROWS`
             let mut naming = modules.durable.find_by_label(&ROOMS, &ended.names()).await?.owners();
             naming.extend(modules.durable.find_by_label(&OWN_ROWS, &ended.names()).await?.owners());
             let mut rooms = rooms_with_rows_of(&modules, &ended).await?;
@@ -75,14 +74,15 @@ impl AccountEndListener for MucService {
                 .extend(holders.into_iter().filter(|holder| !self.modules.serves(holder.domain())));
             let change = |room| Arc::clone(&self).end_affiliations(room, Arc::clone(&ended));
             change_holders(&router, rooms, change).await?;
-            // cleans the records in `awaited` last: a room that the changes above leave empty adds one
+            // comes last, because a room that the changes above leave empty can put its affiliations into a
+            // record of sessions on silent nodes (`separation::awaited`), which must be cleaned too
             self.separations.end_recorded_accounts(&ended).map_err(ChangeError::from)
         })
     }
 }
 
 impl MucService {
-    /// The rooms in this node's memory in which an ended account has an affiliation other than a ban. A
+    /// The rooms in this node's memory in which a removed account has an affiliation other than a ban. A
     /// backup copy counts too if its home node is lost, because it might be the only copy.
     fn loaded_rooms_naming(&self, ended: &EndedAccounts) -> BTreeSet<BareJid> {
         let mut rooms = BTreeSet::new();
@@ -110,7 +110,7 @@ impl MucService {
         let accounts: Option<Vec<BareJid>> =
             self.read_room(&room, |state| affiliated(&state.stored, &ended).cloned().collect());
         let mut accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
-        // skips members with an entry in the room's own row: they are in `accounts` already, or are banned
+        // skips members with an entry in the room's row in `ROOMS`: they are in `accounts` already, or banned
         let has_no_entry = |member: &BareJid| {
             let is_absent = |state: &RoomState| !state.stored.affiliations.contains_key(member);
             self.read_room(&room, |state| state.exists() && is_absent(state)) == Some(true)
@@ -144,7 +144,7 @@ impl MucService {
         }
     }
 
-    /// Removes the rows that a room has for ended accounts. Returns the accounts that had a member's row.
+    /// Removes the rows that a room has for removed accounts. Returns those that had a row in `MEMBERS`.
     async fn remove_rows(
         &self,
         room: &BareJid,
@@ -202,7 +202,7 @@ impl MucService {
         Ok(())
     }
 
-    /// The room as it is on this node's disk, and the ended accounts that have an affiliation in it other
+    /// The room as it is on this node's disk, and the removed accounts that have an affiliation in it other
     /// than a ban. `None` if there are no such accounts.
     async fn row_to_change(
         &self,
@@ -215,7 +215,7 @@ impl MucService {
     }
 }
 
-/// The ended accounts for which a loaded room has rows.
+/// The removed accounts for which `room` has rows. The room's rows must have been loaded.
 fn named_in_rows(
     modules: &Modules,
     room: &BareJid,
@@ -229,7 +229,7 @@ fn named_in_rows(
     Ok(named)
 }
 
-/// The rooms that have rows for ended accounts.
+/// The rooms that have rows for removed accounts.
 async fn rooms_with_rows_of(
     modules: &Arc<Modules>,
     ended: &Arc<EndedAccounts>,
@@ -247,7 +247,7 @@ async fn rooms_with_rows_of(
     .await
 }
 
-/// The ended accounts that have an affiliation other than a ban.
+/// The removed accounts that have an affiliation other than a ban.
 fn affiliated<'a>(
     room: &'a StoredRoom,
     ended: &'a EndedAccounts,
