@@ -248,8 +248,7 @@ fn summary(state: &RoomState) -> RoomSummary {
     }
 }
 
-/// Takes as many rooms from the start of `rooms` as fit into one page. Also returns the address of
-/// the first room that did not fit, if any.
+/// Takes as many rooms from the start of `rooms` as fit into one page. Also returns the next room's address.
 fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePart {
     let (mut summaries, mut bytes) = (Vec::new(), 0);
     for (room, summary) in rooms {
@@ -262,7 +261,7 @@ fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePar
     (summaries, None)
 }
 
-/// The lowest address that any of `parts` has left out.
+/// The lowest address among the rooms that did not fit on their pages in `parts`.
 fn end_of_page(parts: &[RoomPagePart]) -> Option<String> {
     parts.iter().filter_map(|(_, next)| next.clone()).min()
 }

@@ -40,9 +40,8 @@ use crate::service::{MucService, unavailable};
 use crate::state::RoomState;
 use crate::state::step::RoomStep;
 
-/// Maximum number of clients' archive queries that may be pending on this node, for all rooms
-/// together. Further queries are refused, and their clients may retry. This is an unmeasured
-/// default, chosen so that all occupants of a large room can reconnect and query at once.
+/// Maximum number of archive queries that are pending on this node, for all rooms. Further ones are refused,
+/// and can be retried. Unmeasured default, so that all occupants of a large room can query at once.
 pub(super) const WAITING_MAX: usize = 1_000;
 
 /// Maximum number of archive requests that are answered at a time. The limit saves memory: each
@@ -65,7 +64,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 /// two round trips, to the backup node and then to the disks. At 170 ms for each trip, this allows 1,300
 /// messages a second.
 ///
-/// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
+/// The limit must stay below 512: a new home node replays at most 512 steps, and a session recognises only
+/// its last 512 stanzas as duplicates.
 const UNSTORED_STEPS_MAX: u64 = 448;
 
 /// The limit on the total size of the steps whose messages are not on disk. A snapshot of the room for its
@@ -93,7 +93,7 @@ pub(super) struct UnstoredMessages {
     /// The oldest first.
     messages: VecDeque<UnstoredMessage>,
     bytes: usize,
-    /// Whether the room's wait for the oldest message has timed out.
+    /// Whether the room has waited in vain for the oldest message to reach the disks.
     is_stalled: bool,
     /// Whether a task looks for messages that stay unstored.
     is_watched: bool,
@@ -140,7 +140,7 @@ impl MucService {
         if !self.has_archive(name) || !is_archivable_in_room(stanza) {
             return Ok(Some(step));
         }
-        // waits for pending steps, because the first copy is archived only when the backup node has its step
+        // waits for pending steps, because the original is archived only when the backup node has its step
         self.replicas.drain(name.as_str()).await;
         let search = self.router.archive().find_latest(name, *dedup_id);
         let original = timeout(DISK_TIME_MAX, search).await.map_err(|_| unavailable())??;
@@ -158,7 +158,7 @@ impl MucService {
         if is_to_occupants(&input.stanza)
             && let (Some(from), Some(to)) = (&input.stanza.from, &input.stanza.to)
             && let Some(named) = NamedMessage::of(&input.stanza)
-            // keeps the id if the room knows it: a former home node of version 0.3.0 has used it unchanged
+            // keeps an id that the room has already handled: a home node of 0.3.0 has derived no id
             && self.read_room(name, |state| state.has_processed(input.dedup_id)) != Some(true)
         {
             let secret = self.occupant_id_key();
@@ -166,9 +166,9 @@ impl MucService {
         }
     }
 
-    /// Passes a stanza to the room's handler, and returns the resulting state changes and the stanzas to
-    /// send. A message that will be archived is assigned its position in the room's archive. `is_stored` is
-    /// true in the second pass, when the stanza's changes are stored (`rows::row_access`).
+    /// Passes a stanza to the room's handler, and returns the step. A message that will be archived gets its
+    /// position in the archive. A stanza that changes stored data is handled twice, before and after the
+    /// write (`rows::row_access`): `is_stored` is true the second time.
     pub(super) async fn compute_room_step(
         &self,
         name: &BareJid,
@@ -218,9 +218,8 @@ impl MucService {
         })
     }
 
-    /// Makes the room archive all further messages at positions after the present time, even if they were
-    /// sent earlier. A new member or subscriber gets only messages after the time of its row, and would miss
-    /// them.
+    /// Gives all further messages an archive position after the present time, even if they were sent earlier.
+    /// A new member or subscriber gets only messages from after it was added, and would miss them.
     pub(super) fn place_messages_after_rows(&self, name: &BareJid) {
         let micros = (self.modules.durable.cluster_time_millis() + 1) * 1_000;
         self.update_room(name, |state| state.home.position_micros_min = micros);
@@ -301,8 +300,8 @@ impl MucService {
         Ok(())
     }
 
-    /// A quick check of whether the sender might have the right to retract. The room decides later. Always
-    /// false if this node is not the room's home node.
+    /// A quick check of whether the sender might have the right to retract a message; the room's handler
+    /// makes the full check later. Always false if this node is not the room's home node.
     fn may_retract(&self, name: &BareJid, stanza: &Stanza) -> bool {
         let may = |state: &RoomState| {
             let occupant = stanza.from.as_ref().and_then(|from| state.occupant_by_jid(from));

@@ -33,8 +33,8 @@ use crate::service::own_rows::{UNFINISHED, deletion_note, note_key, note_of};
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 use crate::state::RoomState;
 
-/// The number of rows that the request which ends a room deletes itself; later jobs delete the rest. A
-/// removal was measured at up to 50 µs of CPU, so this takes a quarter of a request's limit of 100 ms.
+/// How many rows are deleted at once when a request ends a room; later jobs delete the rest. A removal was
+/// measured at up to 50 µs of CPU, so this takes a quarter of a request's limit of 100 ms.
 const FIRST_ROWS_MAX: usize = 500;
 
 /// The founders of two merged copies, and the time of their oldest message. These decide where the merged
@@ -84,8 +84,8 @@ fn has_rows_of_namesake(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, 
                 .any(|(_, row)| row.1.differs_from(founder))))
 }
 
-/// The change that removes the room's row. If the room ends while nodes are absent, a copy of this change (a
-/// note, see `own_rows`) records that end.
+/// The change that removes the room's row. If the room ends while nodes are absent, a copy of this change is
+/// stored in `OWN_ROWS`, as a record that the room has ended.
 fn end_of(name: &BareJid) -> DurableChange {
     ROOMS.remove(name.as_str(), &())
 }
@@ -95,7 +95,7 @@ pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder)
 }
 
 impl MucService {
-    /// If this room has ended while nodes were absent, returns the time of the note of that end ([`end_of`]).
+    /// If this room has ended while nodes were absent, returns the time at which that was recorded.
     async fn noted_end(&self, name: &BareJid) -> Result<Option<u64>, StoreError> {
         let key = note_key(Founder::ANY, &end_of(name));
         let note =
@@ -120,7 +120,7 @@ impl MucService {
         Ok(founder.after(former))
     }
 
-    /// The `Creation` of a room that is about to be created. It is random if a namesake is possible.
+    /// The number that tells a new room from its namesakes: random if one is possible, and otherwise 0.
     pub(super) fn new_creation(&self) -> Creation {
         if self.has_rows_of_all_nodes() { Creation::default() } else { Creation::random() }
     }
@@ -139,7 +139,7 @@ impl MucService {
             let is_stored = rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
         }
-        // If a namesake has rows, removes only the rows with our founder: rows without a founder might be the
+        // If a namesake has rows, removes only those with this room's founder: rows without one might be the
         // namesake's. All registrations are removed, because they would subscribe accounts to the new room.
         let only = has_rows_of_namesake(&rows, founder)?.then_some(founder);
         if only.is_some() {
@@ -154,7 +154,7 @@ impl MucService {
                 && remove_page(&rows, &HATS, only, count, &mut removals)?
                 && remove_page(&rows, &FORMER_OWNERS, only, count, &mut removals)?
                 && remove_page(&rows, &DETAILS, only, count, &mut removals)?;
-        // `deletion_note` is written before the first removal, and is removed after the last
+        // a row marks the deletion as unfinished, from before the first removal until after the last
         let note = deletion_note(name);
         removals.retain(|removal| removal.stored_key() != note.stored_key());
         match (is_done, rows.get(&OWN_ROWS, UNFINISHED)?.is_some()) {
@@ -236,7 +236,7 @@ impl MucService {
             self.store_unnoted_rows(name, times).await?;
         }
         let creation = self.new_creation();
-        // sets the founder before the room's first step, whose snapshot takes it to the backup node
+        // sets the founder now, so that the copy which the first step sends to the backup node has it
         self.update_room(name, |state| {
             if !state.exists() {
                 state.founder = own;
@@ -246,8 +246,9 @@ impl MucService {
         Ok(self.refresh_rows(name).await?)
     }
 
-    /// Deletes the archive, the vCard and the further rows of a room that has ended. Later jobs (`upkeep`)
-    /// delete the remaining rows of a large room, and all that the store fails to delete.
+    /// Deletes the archive, the vCard and the rows of members, subscribers and options of an ended room.
+    /// Later jobs (`upkeep`) delete the remaining rows of a large room, and all that the store fails to
+    /// delete.
     pub(super) async fn clear_room_data(&self, name: &BareJid, reader: RoomReader) {
         let founder = reader.founder;
         let mut cleared = Box::pin(async {
@@ -255,9 +256,9 @@ impl MucService {
                 (Founder::ANY, Clearing::All)
             } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
             {
-                // Deletes no messages of a temporary room: it also shows the messages that a namesake writes
-                // to the database meanwhile, and those must stay. A persistent room has no namesake in a
-                // database, because all nodes read the same row.
+                // Deletes no messages of a temporary room: they cannot be told from those that a namesake
+                // writes to the shared database meanwhile, which must stay. A persistent room has no namesake
+                // in a database, because all nodes read the same row.
                 (founder, Clearing::Nothing)
             } else {
                 (founder, Clearing::Own(reader))
@@ -268,7 +269,7 @@ impl MucService {
             let count = if clearing == Clearing::All { FIRST_ROWS_MAX } else { BATCH_ROWS_MAX };
             let is_done = self.clear_some_rows(name, own, count).await?;
             if clearing != Clearing::All {
-                // the note makes `review_notes` look at the room again when all nodes are back
+                // records the room's end, so that `review_notes` deletes the rest when all nodes are back
                 let note = note_of(name, Founder::ANY, &end_of(name));
                 self.store_unnoted_rows(name, vec![note]).await?;
             }
@@ -285,15 +286,15 @@ impl MucService {
         }
     }
 
-    /// Whether an owner has changed the room from private to open. `false` if the rows cannot be read.
+    /// Whether an owner has changed the room from private to non-private. `false` if the rows cannot be read.
     pub(super) async fn was_opened(&self, name: &BareJid, founder: Founder) -> bool {
         let rows = self.modules.durable.load(name.as_str()).await;
         rows.and_then(|rows| is_opened(&rows, founder)).unwrap_or(false)
     }
 
-    /// Decides whether an open room replaces a private namesake, given that `may_displace` holds. It does,
-    /// unless an owner has changed the room from private to open. A replacement stores the present time, so
-    /// that the room never shows the earlier private messages, even if it is made private later.
+    /// Decides whether a non-private room replaces a private namesake, given that `may_displace` holds. It
+    /// does, unless an owner has changed the room from private to non-private. A replacement stores the
+    /// present time, so that the room never shows the namesake's messages, even if it is made private later.
     pub(super) async fn displace_private(&self, name: &BareJid, founder: Founder) -> bool {
         if self.was_opened(name, founder).await {
             return false;
@@ -301,7 +302,7 @@ impl MucService {
         let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
         let end = self.modules.durable.cluster_time_micros().max(newest);
         let change = put_time(name, &displacement_key(founder), end, founder);
-        // a failure is logged, and the messages are still hidden while the room is open
+        // a failure is logged, and the namesake's messages stay hidden as long as the room is not private
         let _ = self.store_unnoted_rows(name, vec![change]).await;
         true
     }
@@ -318,7 +319,7 @@ impl MucService {
             return None;
         }
         let has_all_rows = durable.has_caught_up() && durable.store_error().is_none();
-        // has a timeout, because the database might be away without this node knowing yet
+        // has a timeout, because the database might be unreachable without this node knowing yet
         timeout(MERGED_ROW_TIME_MAX, durable.refresh(name.as_str())).await.ok()?.ok()?;
         let rows = durable.load(name.as_str()).await.ok()?;
         let key = start_key(founder);

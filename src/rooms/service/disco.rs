@@ -177,7 +177,7 @@ impl MucService {
         Ok(Listing::new(rooms.into_iter().map(|(room, ())| room.into()).collect()))
     }
 
-    /// Reads the rooms of `listing` that are on a page.
+    /// Reads from the disk those rooms of `listing` that belong on `page`.
     async fn public_page_on_disk(
         &self,
         page: &PublicPage,

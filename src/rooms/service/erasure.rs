@@ -1,5 +1,5 @@
 //! Deletes erased texts from what rooms keep besides their archives: the history, the subject, and the
-//! messages of which absent members have yet to be told. Also builds the erasure for a destroyed room.
+//! messages that wait for notifications. Also builds the order to erase the texts of a destroyed room.
 
 use std::sync::Arc;
 
@@ -21,21 +21,21 @@ use crate::service::MucService;
 use crate::state::RoomState;
 
 impl ErasureListener for MucService {
-    /// Returns the room's local subscribers if the erased text was not archived: their mailboxes might have
-    /// it.
+    /// Returns the room's local subscribers if the text to erase was not archived, because it might then be
+    /// in their mailboxes.
     fn readers<'a>(&'a self, erasure: &'a Erasure) -> ErasureFuture<'a, Vec<BareJid>> {
         Box::pin(async move {
             match &erasure.scope {
                 _ if !self.serves(erasure.owner.domain()) => Ok(Vec::new()),
                 Scope::Message(message) if message.was_archived() => Ok(Vec::new()),
-                // the erasure of a destroyed room already lists its readers (`erasure_of_room`)
+                // for a destroyed room, `erasure_of_room` has already put the subscribers into `erasure`
                 Scope::Owner => Ok(Vec::new()),
                 _ => self.local_subscribers(&erasure.owner).await,
             }
         })
     }
 
-    /// Queues the erasure in each room, so that the room handles all later stanzas after the erasure.
+    /// Queues the deletion of the texts in each affected room, so that it precedes all later stanzas.
     fn on_each_node<'a>(&'a self, erasures: &'a Arc<ErasureSet>) -> ErasureFuture<'a> {
         Box::pin(async move {
             for room in erasures.owners().filter(|owner| self.serves(owner.domain())) {
@@ -67,9 +67,9 @@ impl MucService {
         Ok(accounts.filter(|account| self.modules.serves(account.domain())).collect())
     }
 
-    /// The erasure for a room that was destroyed. Must be called before the room's further rows are deleted,
-    /// because they list its subscribers. A temporary room that ends with its last occupant gets no erasure:
-    /// its messages are still delivered.
+    /// Builds the order to erase the texts of a destroyed room. Must be called before the rows of its
+    /// subscribers are deleted. A temporary room that ends with its last occupant gets no such order: its
+    /// messages are still delivered.
     pub(super) async fn erasure_of_room(&self, room: &BareJid) -> Erasure {
         let readers = self.local_subscribers(room).await.unwrap_or_else(|error| {
             warn!(%error, %room, "subscribers may still get the messages of a destroyed room");

@@ -1,5 +1,5 @@
-//! The texts that wait to be sent to absent accounts on other servers. The recipients are determined only
-//! later, so each text keeps the room's admission rules from the time when it was written.
+//! A room's messages (**texts**) that wait to be sent to accounts on other servers that are not in the room.
+//! The recipients are determined only later, so each text keeps the admission rules from when it was written.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,10 +10,10 @@ use crate::messages::retraction::copy_of;
 use crate::stanzas::step_stanzas::Admission;
 use crate::state::step::SaidMessage;
 
-/// The maximum size of a room's waiting texts. Beyond it, the oldest are dropped. Unmeasured default.
+/// The maximum size of a room's messages to forward. Beyond it, the oldest are dropped. Unmeasured default.
 const BYTES_MAX: usize = 512 << 10;
 
-/// An account on another server that has asked for a room's texts, and is currently allowed to read them.
+/// An account on another server that wants a room's messages while not in it, and is allowed to read them.
 #[derive(Debug)]
 pub(super) struct RemoteReader {
     pub(super) account: BareJid,
@@ -29,11 +29,12 @@ pub(super) struct Text {
     admission: Admission,
 }
 
-/// For each account or domain that has recently got access to the room, the number of the last earlier text.
+/// For each account or domain that has recently got access to the room, the number of the last message that
+/// the room had sent before that.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers(HashMap<Box<str>, u64>);
 
-/// The waiting texts of one room.
+/// One room's messages that wait to be forwarded to other servers.
 #[derive(Debug, Default)]
 pub(super) struct ForwardedTexts {
     texts: VecDeque<Text>,
@@ -43,7 +44,7 @@ pub(super) struct ForwardedTexts {
 }
 
 impl Text {
-    /// Whether `reader` could read the room when the text was said, and has not written it.
+    /// Whether `reader` was allowed to read the room when this message was sent, and is not its author.
     pub(super) fn is_for(&self, reader: &RemoteReader, newcomers: &Newcomers) -> bool {
         let (account, Admission { is_group, password_hash }) = (&reader.account, self.admission);
         let came_later = |name: &str| newcomers.0.get(name).is_some_and(|at| *at >= self.number);
@@ -67,8 +68,8 @@ impl ForwardedTexts {
         self.texts.push_back(Text { said, number: self.last_number, admission });
     }
 
-    /// Records that these accounts and domains have just got access to the room. They get none of the texts
-    /// so far, not even those that a pass (`absent_members`) has already taken.
+    /// Records that these accounts and domains have just got access to the room. They get none of the earlier
+    /// messages, not even those that `take` has already returned for forwarding.
     pub(super) fn admit(&mut self, accounts: &[BareJid]) {
         self.newcomers.0.extend(accounts.iter().map(|one| (one.as_str().into(), self.last_number)));
     }
@@ -80,7 +81,7 @@ impl ForwardedTexts {
         self.bytes = self.texts.iter().map(|text| text.said.message.len()).sum();
     }
 
-    /// Takes the texts for a pass. Forgets the newcomers that were admitted before the first of these texts.
+    /// Takes the messages to forward. Forgets the accounts that got access before the first of them.
     pub(super) fn take(&mut self) -> VecDeque<Text> {
         let first = self.texts.front().map_or(u64::MAX, |text| text.number);
         self.newcomers.0.retain(|_, at| *at >= first);
@@ -88,7 +89,7 @@ impl ForwardedTexts {
         std::mem::take(&mut self.texts)
     }
 
-    /// The accounts and domains that were admitted after the first text of the last `take`.
+    /// The accounts and domains that have got access since the first message that the last `take` returned.
     pub(super) fn newcomers(&self) -> Newcomers {
         Newcomers(self.newcomers.0.clone())
     }

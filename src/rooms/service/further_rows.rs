@@ -1,4 +1,4 @@
-//! Reads and writes a room's **further rows**: those in `rooms::rows::tables`, as opposed to its own row.
+//! Reads and writes a room's **further rows**: its members, subscribers, options and hats (`rows::tables`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +29,11 @@ use crate::state::step::{RoomOutput, RoomStep};
 /// The maximum number of rows that are deleted in one change.
 pub(super) const BATCH_ROWS_MAX: usize = 2_000;
 
-/// How long a room waits for the update of `ACCOUNT_ROOMS`, which is slow if an account's home node is lost.
-/// The update then continues in the background. This is an unmeasured default.
+/// How long a room waits for the update of accounts' lists of rooms (`ACCOUNT_ROOMS`), which is slow if an
+/// account's home node is lost. The update then continues in the background. Unmeasured default.
 const INDEX_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The minimum time between two updates of a room's row in `LAST_USE`.
+/// The minimum time between two writes of the time at which a room was last used.
 const USE_SECONDS: u64 = 3_600;
 
 impl MucService {
@@ -77,7 +77,7 @@ impl MucService {
         Ok(())
     }
 
-    /// Reads into the cache the rows of the occupants of `other`, a copy of the room that is about to be
+    /// Caches the memberships and hats of the occupants of `other`, a copy of the room that is about to be
     /// merged. If this node lacks a member's row, the merge tells that member to enter again.
     pub(super) async fn learn_occupants(&self, other: &RoomState) {
         let name = &other.jid;
@@ -111,7 +111,7 @@ impl MucService {
         StepStanzas::new(with_rows().as_ref().unwrap_or(state), number, step)
     }
 
-    /// Stores changes of a room's rows, and updates `ACCOUNT_ROOMS`. A long list is written in parts.
+    /// Stores changes of a room's rows, in parts if they are many, and updates its members' lists of rooms.
     pub(super) async fn store_rows(
         &self,
         name: &BareJid,
@@ -120,7 +120,7 @@ impl MucService {
         self.store_unnoted_rows(name, self.with_notes(name, changes).await?).await
     }
 
-    /// Like `store_rows`, but keeps no copies (`own_rows`) to restore the rows if a namesake overwrites them.
+    /// Like `store_rows`, but writes no safety copies (`own_rows`) against a namesake overwriting the rows.
     pub(super) async fn store_unnoted_rows(
         &self,
         name: &BareJid,
@@ -139,7 +139,7 @@ impl MucService {
         });
         added.extend(holders.filter(|holder| is_guest(holder.as_str())));
         let store = async {
-            // writes `ACCOUNT_ROOMS` first: an extra room there is harmless, but a missing room is not
+            // updates the accounts' lists of rooms first: an extra room is harmless, but a missing one is not
             account_rooms::index(&self.modules, name, added, true).await?;
             self.modules.durable.change_in_parts(changes).await
         };
@@ -150,8 +150,8 @@ impl MucService {
         Ok(())
     }
 
-    /// Updates `ACCOUNT_ROOMS` for accounts that have got or lost an affiliation, but waits only briefly. An
-    /// account in `removed` keeps its entry if it still has a row in `MEMBERS`.
+    /// Updates the lists of rooms of accounts that have got or lost an affiliation, but waits only briefly.
+    /// An account in `removed` keeps the room in its list if it still has a row in `MEMBERS`.
     pub(super) async fn update_index(
         &self,
         name: &BareJid,

@@ -1,4 +1,4 @@
-//! Creates a group (`groups`) at its home node. The whole creation is one job in the room's queue, so another
+//! Creates a group chat (`groups`) at its home node. All of that is one job in the room's queue, so another
 //! request finds the group unfinished only after a failure. The owner's subscription is stored last.
 
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl MucService {
         if existed {
             let progress = self.group_progress(room, owner.as_ref()).await?;
             has_members = !progress.subscribers.is_empty();
-            // continues only an unfinished creation, because new members must not get to read a group in use
+            // goes on only if the earlier attempt is unfinished: new members must not read a group in use
             let is_unfinished = if has_members {
                 owner.is_some() && progress.subscribers == wanted
             } else {

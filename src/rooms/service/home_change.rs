@@ -43,7 +43,7 @@ use crate::state::step::RoomStep;
 /// report a link with the new node, its occupants stay in the room until the next check.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
-/// What only a room's home node knows: the stored rows, and when it last checked the room with other nodes.
+/// What only a room's home node knows: what is stored of the room, and when other nodes were asked about it.
 #[derive(Debug, Default)]
 pub struct RoomAtHome {
     pub(super) row: KnownRoomRow,
@@ -55,19 +55,19 @@ pub struct RoomAtHome {
     pub(super) recent_exits: VecDeque<(Instant, Jid)>,
     /// The cluster members when `note_listed` last sent the room's occupants to all nodes.
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
-    /// Whether this temporary room was restored from a record (`awaited`), rather than created anew.
+    /// Whether this temporary room had ended, and was restored for returning sessions (`awaited`).
     pub(super) is_restored: bool,
-    /// The nodes that had a record (`awaited`) of this room. Only their sessions are readmitted to the
-    /// restored room, because a session on any other node might have entered a namesake.
+    /// The nodes that had saved this temporary room's state (`awaited`). Only their sessions are readmitted
+    /// to the restored room, because a session on any other node might have entered a namesake.
     pub(super) noted_by: BTreeSet<NodeId>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
-    /// The two rooms of the last merge, until `follow_merged_archive` has adjusted the archive's start.
+    /// Describes the two copies last merged, until `follow_merged_archive` has moved the archive's start.
     pub(super) merged_rooms: Option<MergedRooms>,
     /// The value of the counter `Separations::latest_arrival` when all nodes were last asked for their copies
     /// of the room.
     pub(super) united_at: u64,
-    /// The value of `latest_arrival` when all nodes were last asked for the sessions that the room awaits.
+    /// The value of `latest_arrival` when all nodes were last asked for the room's lost sessions.
     pub(super) collected_at: u64,
     /// The value of `latest_arrival` when `wait_for_members` last timed out for this room.
     pub(super) waited_in_vain_at: Option<u64>,
@@ -154,8 +154,8 @@ impl Replicated for MucService {
         let stay_apart = Box::pin(self.stays_apart_from(&theirs)).await;
         let is_secret = theirs.stored.settings.is_private()
             && !self.was_opened(&theirs.jid, theirs.founder).await;
-        // If `theirs` has no fork, the state from before the split is unknown. Then only the stored row says
-        // who is allowed to get the other side's messages, so the row is applied first.
+        // If `theirs` has not saved its state from before the split (`fork`), only the stored row says who is
+        // allowed to get the other side's messages. So the row is applied first.
         if row.is_some() && theirs.fork.is_none() && stay_apart != Some(true) {
             self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
             self.apply_stored_row(&theirs.jid).await;
@@ -201,8 +201,9 @@ impl Replicated for MucService {
                 &left,
                 DedupId::random(),
             );
-            // The state from before the split is unknown, so the stored row decides between the two copies. A
-            // node that was waiting for its disk might have confirmed a change after losing the room.
+            // The state from before the split is unknown, so the stored row decides between the two copies.
+            // It can have a change that a node with a slow disk has confirmed when it was no longer the
+            // room's home node.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
@@ -234,7 +235,7 @@ impl Replicated for MucService {
             // compares the history with the archive, which alone has the order of both sides' messages
             self.history_checks.check_history_again(&name);
             if stay_apart == Some(true) {
-                // applies the row last, because a room that the row replaces is unloaded
+                // applies the stored row last, because it might replace this room, which is then unloaded
                 self.apply_stored_row(&name).await;
             }
         }
@@ -255,7 +256,7 @@ impl Replicated for MucService {
                 if before.contains(owner) || continued.contains(&known) {
                     return false;
                 }
-                // a node that is about to become a member is not lost: this node might have only just joined
+                // a node that is about to join the cluster is not lost: this node might itself be new
                 let is_awaited = !members.contains(owner) && cluster.is_pending_member(owner);
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
@@ -271,7 +272,7 @@ impl Replicated for MucService {
         });
         let Some((step, silent, has_awaited)) = lost else { return };
         if !silent.is_empty() {
-            // records the removed occupants for `occupant_lists`: clients on silent nodes still show them
+            // records the exits, so that clients on silent nodes get corrected lists of occupants later
             self.separations.note_changed_occupants(&name, &step);
             self.separations.await_sessions(&name, silent);
         }
@@ -282,8 +283,8 @@ impl Replicated for MucService {
             self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
         let mut unconfirmed = self.roll_call.unconfirmed_sessions(&name);
-        // While a node is about to become a member, skips the sessions that are not in the session table. A
-        // roll call would treat them as having left the room, before the next check could find them lost.
+        // While a node is about to join the cluster, skips the sessions that are not in the session table.
+        // Asking about them now would treat them as having left, before the next check could find them lost.
         unconfirmed.retain(|jid| !has_awaited || !self.roll_call.sessions_with(jid).is_empty());
         self.roll_call.call_roll(&name, unconfirmed);
         // unloads an idle room, which might have been loaded only because a node reported a copy
@@ -309,8 +310,8 @@ impl MucService {
     }
 
     /// Returns the sessions that the room lists on lost nodes (not in `members`), but whose clients are still
-    /// in the room. A session with the same address but without the flag `CONTINUED` can be a new login, or
-    /// the original of a lost adopted session. It counts only if its node says that it has entered the room.
+    /// in the room. If the client's current session was neither resumed nor adopted, it can be a new login,
+    /// or the original of a lost adopted session. Its node is then asked whether it has entered the room.
     async fn find_continued(
         &self,
         name: &BareJid,

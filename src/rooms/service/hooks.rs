@@ -87,7 +87,8 @@ impl DomainService for MucService {
         {
             presence.id = Some(SESSION_ENDED_ID.into());
             // If the stream might have moved to a session on a silent node, reports that session's end too,
-            // as the room might list either. The room then awaits the one that might still have the client.
+            // as the room might list either. The room then waits for whichever session might still have the
+            // client.
             if let Some(successor) = self.router.resumption.silent_successor(session) {
                 self.route_to_muc(presence.clone(), Some(successor), RouteContext::default());
             }

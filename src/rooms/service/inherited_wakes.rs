@@ -22,8 +22,8 @@ use crate::stanzas::step_stanzas::StepStanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomStep, SaidMessage};
 
-/// The maximum age of a message whose notification is repeated. Half of it covers the longest pause between
-/// two passes over the room's members. The other half covers the pass itself, and noticing the node's loss.
+/// The maximum age of a message whose notification is repeated. Half of it covers the longest pause before a
+/// room notifies its members. The other half covers the notifying itself, and noticing the node's loss.
 const AGE_MAX: Duration = PAUSE_MAX.saturating_mul(2);
 
 impl Wakes {
@@ -36,8 +36,8 @@ impl Wakes {
         losses.extend(before.map(|before| (Instant::now(), before)));
     }
 
-    /// Repeats the notifications if `room` has lost its home node. Must run in the room's queue, while this
-    /// node becomes the home node.
+    /// If `room` has lost its home node, notifies the members who are not in the room of its latest messages
+    /// again. Must run in the room's queue, while this node becomes the home node.
     pub(super) fn inherit_wakes(self: &Arc<Self>, room: &BareJid) {
         let (now, key) = (self.service.modules.cluster.members(), room.as_str());
         let has_lost_home = |(_, before): &(Instant, Arc<ClusterMembers>)| {

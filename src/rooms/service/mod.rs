@@ -146,7 +146,7 @@ pub struct MucService {
     history_checks: Arc<HistoryChecks>,
     subscribers: Arc<Subscribers>,
     wakes: Arc<Wakes>,
-    /// The rooms for which an `upkeep` job is queued and has not started.
+    /// The rooms for which a background job (`upkeep`) is queued and has not started.
     planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
 
@@ -194,7 +194,7 @@ impl MucService {
         metrics::MUC_ROOMS.set(rooms);
     }
 
-    /// Creates the chat room service, and registers its services.
+    /// Creates the chat room service, and registers its handlers for requests from other nodes.
     pub fn new(router: &Arc<Router>, secret: Arc<ClusterSecret>) -> Arc<Self> {
         let cluster = &router.modules.cluster;
         let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
@@ -279,8 +279,7 @@ impl MucService {
         &self.modules
     }
 
-    /// Sends directed presence to a room, and tells the room which session of this node has sent
-    /// it.
+    /// Sends directed presence to a room, and tells the room which session of this node has sent it.
     fn route_session_presence(
         &self,
         session: &BoundSession,
@@ -388,8 +387,7 @@ impl MucService {
         self.modules.cluster.deliver_with_token(to, envelope, envelope_token);
     }
 
-    /// Resends a stanza that another node did not accept, this time to the room's current home
-    /// node.
+    /// Resends a stanza that another node did not accept, this time to the room's current home node.
     pub(super) fn handle_returned_room_stanza(
         &self,
         header: &EnvelopeHeader,
@@ -401,7 +399,7 @@ impl MucService {
             EnvelopeCommand::Groupchat { time, .. } => (None, Some(time)),
             _ => return,
         };
-        // keeps the guard, so that later stanzas take no other route until this stanza is sent again
+        // keeps `_route_guard`, so that later stanzas take no other route until this one is sent again
         let RoomEnvelopeToken { token, _route_guard } =
             envelope_token.into_inner().unwrap_or_default();
         if self.is_answered_presence(&stanza, session_ref, header.dedup_id) {
@@ -438,9 +436,8 @@ impl MucService {
                 .is_some_and(|session| session.dedup_window().contains(dedup_id))
     }
 
-    /// Appends a stanza to the room's queue. If the queue is full, the stanza is returned to its
-    /// sender with an error. The exception is unavailable presence, which is retried later because
-    /// the client would not send it again.
+    /// Appends a stanza to the room's queue. If the queue is full, the sender gets an error. Only unavailable
+    /// presence is retried later instead, because the client would not send it again.
     fn queue_in_room(
         &self,
         room: &BareJid,
@@ -518,7 +515,7 @@ impl MucService {
         if opened.is_ok() && self.separations.finds_absence(name, &input.stanza) {
             let caller = self.separations.silent_origin(&input).unwrap_or(caller);
             opened = Box::pin(self.separations.unite(name, caller)).await;
-            // the home node may have changed during `unite`, and only the home node merges the room's copies
+            // the home node might have changed during the wait above, and only it merges the room's copies
             let home = self.router.home_node_of(name);
             if home != self.router.me() && context.hops < HOPS_MAX {
                 self.send_to_room_node(home, input, context, RouteGuard::default());
@@ -598,10 +595,10 @@ impl MucService {
             }
             creation_error = self.room_creation_error(name, &input.stanza).await;
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
-            // Deletes the data of an earlier room of this name only if the creation will succeed, because
-            // that room might still run on a node that is out of reach.
+            // Deletes the data of an earlier room of this name only if the new room will really be created,
+            // because the earlier room might still run on a node that is out of reach.
             if creation_error.is_none() && (is_admin || !is_closed) {
-                // checks the creator's budget, because even a temporary room leaves rows when it ends
+                // checks the creator's storage quota, because even a temporary room leaves rows when it ends
                 if let Some(payer) = Payer::current() {
                     let cost = Cost::new(Need::Optional).with_row(&ROOMS, name.as_str(), (0, 0));
                     Box::pin(self.modules.durable.check_budget(&payer, &cost)).await?;
@@ -694,9 +691,9 @@ impl MucService {
         let is_stored = self.commit_step(name, step, token, archive_query).await;
         let erasure =
             if is_destroyed { Some(Box::pin(self.erasure_of_room(name)).await) } else { None };
-        // Deletes the data of an ended room, unless the room awaits sessions of a silent node: it might then
-        // still exist on the other side of a split. Its archive stays until it expires, or the name is
-        // reused.
+        // Deletes the data of an ended room, unless it has lost sessions with a silent node: the room might
+        // still exist on that node's side of a split. Its archive then stays until it expires, or until a new
+        // room takes the name.
         if has_ended && self.awaits_store(name) {
             // postpones the deletion: a change that waits for the store might make the room persistent
             self.plan_clearing(name, reader);
@@ -728,7 +725,7 @@ impl MucService {
         for round in 0..3 {
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
-                // without a local copy, `become_home` asks all nodes for theirs, so `unite` can skip that
+                // without a local copy, `become_home` asks all nodes for theirs: `unite` need not ask again
                 let arrival = (!self.replicas.contains(name.as_str()))
                     .then(|| self.separations.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
@@ -934,7 +931,7 @@ impl MucService {
         self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
     }
 
-    /// A reader for all messages of a running room, including the private ones that an open room hides.
+    /// A reader for all archived messages of a running room, including those from when it was private.
     fn running_reader(&self, name: &BareJid) -> RoomReader {
         let reader = self.read_room(name, RoomState::archive_reader).unwrap_or_default();
         RoomReader { is_open: false, ..reader }

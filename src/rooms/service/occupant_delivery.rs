@@ -1,7 +1,6 @@
-//! Delivery of the stanzas that a room sends. The stanzas that one event in a room causes (a step)
-//! are grouped by the node on which each recipient has its session. Each node receives them in as
-//! few envelopes (messages between nodes) as possible. Recipients without a session in this cluster
-//! are reached by normal routing.
+//! Delivers the stanzas that a room sends. The stanzas of one step are grouped by the nodes of the
+//! recipients' sessions, and each node receives them in as few envelopes as possible. Recipients without a
+//! session in this cluster are reached by normal routing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -60,15 +59,13 @@ use crate::state::step::{RoomRecipients, RoomStep, SaidMessage};
 /// is within the limit of 2 MiB for messages between nodes.
 const ENVELOPE_BYTES: usize = 256 << 10;
 
-/// Maximum length of one list of recipients in an envelope. A stanza with more recipients is
-/// repeated with further lists, in the same envelope or a later one. Each recipient takes up to ten
-/// bytes, so a list takes at most 40 KiB.
+/// Maximum length of one list of recipients in an envelope. A stanza with more recipients is repeated with
+/// further lists, in this envelope or a later one. At up to ten bytes a recipient, a list takes 40 KiB.
 const RECIPIENTS_MAX: usize = 4_096;
 const RECIPIENT_BYTES: usize = 10;
 
-/// Limits the memory used while collecting the stanzas of one event in a large room. Once this many
-/// bytes are collected, the full envelopes are sent before collection continues. This is an
-/// unmeasured default, equal to the size of eight envelopes.
+/// Limits the memory for collecting the stanzas of one step in a large room: at this size, the full envelopes
+/// are sent before collection continues. Unmeasured default, the size of eight envelopes.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
 
 /// Finds the status code 110, which marks a presence as the recipient's own.
@@ -87,7 +84,7 @@ pub struct RoomEffect {
     archived_message: Option<ArchivedRoomMessage>,
     is_repeated: bool,
     is_one_sided: bool,
-    /// Dropped when the archive is done with `archived_message`; without one, when the stanzas have arrived.
+    /// Dropped when the write of `archived_message` has ended, or else when the stanzas have been delivered.
     pub(super) on_done: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
     /// The step's message to all occupants. A replayed step has it only if the message is archived.
@@ -98,7 +95,7 @@ pub struct RoomEffect {
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
     pub(super) token: DeliveryToken,
-    /// Whether `token` stays open until the stanzas are delivered. If this node dies before that, an
+    /// Whether `token` is ended only when the stanzas are delivered. If this node dies before that, an
     /// unanswered request is sent again, and so is a message that is not on disk yet.
     is_token_kept: bool,
 }
@@ -145,9 +142,9 @@ impl RoomEffect {
 pub(super) struct OccupantStanza {
     pub(super) recipients: Vec<SessionNumber>,
     pub(super) stanza: Bytes,
-    /// Whether the room has recorded a different session for each recipient's address. A recipient might then
-    /// be a new login, and gets the stanza only if it has entered the room. In an envelope, the indexes of
-    /// such stanzas follow the list of stanzas.
+    /// Whether the recipients are other sessions than those that the room lists for their addresses. A
+    /// recipient might then be a new login, and gets the stanza only if it has entered the room. In an
+    /// envelope, the indexes of such stanzas follow the list of stanzas.
     #[serde(skip)]
     pub(super) is_for_unlisted: bool,
     /// Identifies the room among its namesakes, if it is private (`private_marks`). An envelope has this
@@ -188,7 +185,7 @@ struct OccupantDeliveries {
     private_room: Option<Creation>,
 }
 
-/// The stanzas that one event sends to one node, split into envelopes.
+/// The stanzas that one step sends to one node, split into envelopes.
 ///
 /// The split must be deterministic, because the envelopes' deduplication ids depend on it. After a failover,
 /// the room's new home node splits and sends recent stanzas again, and must get the same ids.
@@ -286,7 +283,7 @@ impl MucService {
             });
             let token =
                 delivery_token.share().with_transit(Transit::of(effect.on_done).and(reading));
-            // only a private room tags its messages, because a merge of other rooms keeps all messages
+            // only a private room tags its archived messages: the tag hides them from its namesakes
             let tag = if effect.reader.is_open { Founder::ANY } else { effect.reader.tag };
             let identity = (dedup_id, effect.is_repeated);
             self.router.archive().archive_room_message(&room, tag, identity, message, token);
@@ -306,7 +303,7 @@ impl MucService {
             let (sender, message) = (&said.author, &said.message);
             let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
             if let Some(listener) = self.modules.sessions.events.listener_for(event.kind()) {
-                // ignores the result: `compute_room_step` has checked that the listener has space
+                // ignores the result: `compute_room_step` has checked that the queue of events has space
                 let _ = listener.take(event, self.router.receipts.delaying(&token));
                 // keeps the step unfinished until the event is stored, so that a backup node would replay it
                 listener.follow(room.as_str(), Transit::delaying(&delivery_token));
@@ -431,8 +428,7 @@ impl MucService {
         );
     }
 
-    /// Sends the collected envelopes that are full. If `is_last` is set, also sends the partly
-    /// filled ones.
+    /// Sends the collected envelopes that are full. If `is_last` is set, also sends the partly filled ones.
     fn send_to_occupants(
         &self,
         deliveries: &mut OccupantDeliveries,
@@ -477,8 +473,8 @@ impl MucService {
         let before = deliveries.elsewhere.len();
         let listeners = step.listeners(recipients).map(|one| (&one.jid, one.session_ref));
         self.add_recipients(listeners, stanza, deliveries);
-        // nothing is routed to addresses of this server that have no session: their sessions have
-        // ended, and leave the room separately
+        // Drops the stanzas for addresses of this server that have no session. Those sessions have ended, and
+        // the room is told of that separately.
         let others = deliveries.elsewhere.split_off(before).into_iter();
         deliveries.elsewhere.extend(others.filter(|(to, _)| !self.modules.serves(to.domain())));
     }
@@ -553,7 +549,7 @@ impl MucService {
     }
 
     /// Handles an envelope for sessions that the lost node `lost` had adopted, and that no client has
-    /// resumed. Sends its messages to the original sessions. `occupant_lists` later corrects the presence.
+    /// resumed. Sends its messages to the original sessions. Its presence is dropped, and corrected later.
     pub(super) fn send_to_originals(&self, lost: NodeId, body: &Bytes, dedup_id: Option<DedupId>) {
         let originals = self.router.adoption.originals(lost);
         if originals.is_empty() {
@@ -700,7 +696,7 @@ impl MucService {
                 Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available)
             );
             let private_room = private_room.filter(|_| is_for_occupants);
-            // records the changed occupant for `occupant_lists` here too, in case the room's node is lost
+            // records the changed occupant, so that clients' lists get corrected even if the room's node dies
             if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
                 && (kind == PresenceType::Unavailable
                     || first_change.is_some_and(|first| index >= first))
@@ -748,8 +744,8 @@ impl MucService {
                 if let (Some(creation), Some(from)) = (private_room, &stanza.from) {
                     private_marks::note(session, from.bare_str(), creation);
                 }
-                // An adopted session has probed only the rooms that its copy knew. It has just learned that
-                // it is in this room too, so it probes the room to announce itself.
+                // An adopted session has sent presence probes only to the rooms that its copy listed. It has
+                // just learned that it is in this room too, so it sends a probe to tell the room of itself.
                 if update_joined_rooms(session, &stanza, is_own)
                     && adopted.is_some()
                     && session.stream.adoption().is_some()
@@ -789,9 +785,8 @@ impl MucService {
         }
     }
 
-    /// Writes a stanza from a room to a session of this node. If the client has meanwhile resumed
-    /// its stream in a new session, on any node, the stanza is forwarded to the new session. This
-    /// covers the time until the room learns of the new session.
+    /// Writes a stanza from a room to a session of this node. If the client has resumed its stream in a new
+    /// session, which the room does not know yet, the stanza is forwarded to that session.
     fn write_to_occupant(&self, session: &BoundSession, bytes: Bytes, dedup_id: Option<DedupId>) {
         let number = session.number;
         match self.modules.sessions.write(number, bytes, DeliveryToken::default(), dedup_id) {

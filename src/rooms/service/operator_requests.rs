@@ -305,8 +305,7 @@ impl MucService {
         Ok(Form::submission().fields(fields).into())
     }
 
-    /// Creates a persistent room by writing it to disk. The room is not loaded into memory until
-    /// the first user enters.
+    /// Creates a persistent room by writing it to disk. The room is loaded only when the first user enters.
     pub(super) async fn create_room_here(
         &self,
         room: &BareJid,
@@ -328,7 +327,7 @@ impl MucService {
         let mut options = RowChanges::new(room, RowAccess::default());
         let chosen = config.defaults.options().with_form(&form, config.history_max)?;
         let founder = self.choose_founder(room, owner.as_ref()).await?;
-        // default options need no founder to hide them from a namesake, which has the same defaults
+        // stores default options without a founder: a namesake has the same defaults, so it may use them too
         let chosen_by = if chosen == config.defaults.options() { Founder::ANY } else { founder };
         options.set_options(chosen_by, &RoomOptions::default(), &chosen);
         let mut rows = options.finish()?;

@@ -1,8 +1,9 @@
-//! Protects a room's further rows (`further_rows`) from a namesake, whose rows have the same keys.
+//! Protects the rows of a room's members, subscribers and options from a namesake, which uses the same keys.
 //!
-//! While this node might lack rows of other nodes, each change is also written as a **note**: a copy whose
-//! key has the room's founder. After a merge, the room that stays uses its notes to restore the rows that a
-//! namesake has replaced. The notes are dropped when this node has the changes of all nodes.
+//! While this node might lack rows of other nodes, each change is also written as a **safety copy** (a `note`
+//! in the code), whose key has the room's founder. After a merge, the room that stays restores from its
+//! copies the rows that a namesake has replaced. The copies are dropped when this node has the changes of all
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,17 +31,17 @@ use crate::rows::tables::{
 use crate::service::MucService;
 use crate::service::upkeep::PAUSE;
 
-/// Number of notes that are read at a time. It is small, because a note can contain a whole vCard.
+/// How many safety copies of rows are read at a time. It is small, because a copy can contain a whole vCard.
 const READ_ROWS: usize = 32;
 
-/// How often a node looks for the notes of rooms that are not in use. Unmeasured default.
+/// How often a node looks for rooms whose rows have safety copies to drop. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// The key in [`OWN_ROWS`] of [`deletion_note`].
 pub(super) const UNFINISHED: &[u8] = b"\0\0\0\0deleting";
 
-/// Caches whether a room has notes, and whether its rows were restored. Each result is kept with the tables'
-/// write counters, and is valid until these change.
+/// Caches whether a room has safety copies of its rows, and whether its rows were restored from them. Each
+/// result is kept with the tables' count of writes, and is valid until that count changes.
 #[derive(Debug, Default)]
 pub(super) struct KnownNotes {
     has_any: Option<(u64, bool)>,
@@ -53,19 +54,19 @@ pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
     [&founder.0.to_be_bytes()[..], &hash].concat()
 }
 
-/// Returns the change that writes the note for `change`. `founder` is that of the room that makes `change`.
+/// Returns the change that writes a safety copy of `change`, which the room with this `founder` makes.
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
     OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
 }
 
-/// A note without a founder, which marks an unfinished deletion. If the node stops before all rows of the
-/// room are deleted, `review_notes` finds the room by this note.
+/// Returns the change that marks the deletion of a room's rows as unfinished. If the node stops before all
+/// rows are deleted, `review_notes` finds the room by this mark.
 pub(super) fn deletion_note(name: &BareJid) -> DurableChange {
     OWN_ROWS.put(name.as_str(), UNFINISHED, &OwnRow(None))
 }
 
-/// The rows that a founder's room has written, and that a namesake has written or removed too.
+/// Returns the safety copies of those rows of `founder`'s room that a namesake has written or removed too.
 fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange>, StoreError> {
     let own = founder.0.to_be_bytes();
     let mut keys = BTreeSet::new();
@@ -107,8 +108,9 @@ impl MucService {
         Ok(has_any)
     }
 
-    /// Returns `changes` with their notes before them. Adds notes only if a namesake is possible, or if the
-    /// room has earlier notes, which would become outdated.
+    /// Returns `changes`, preceded by safety copies from which the rows can be restored. Adds the copies only
+    /// if a namesake might overwrite the rows, or if the room has earlier copies, which would become
+    /// outdated.
     pub(super) async fn with_notes(
         &self,
         name: &BareJid,
@@ -119,8 +121,7 @@ impl MucService {
             return Ok(changes);
         }
         let is_room = |change: &&DurableChange| ROOMS.row_of(change).is_some();
-        // takes the founder from the new row, because a room that starts out persistent has none in memory
-        // yet
+        // takes the founder from the new row: a room that is created as persistent has none in memory yet
         let founder = match changes.iter().find(is_room).and_then(DurableChange::value) {
             Some(row) => founder_in(row),
             None => self.founder_of(name).await?,
@@ -131,7 +132,7 @@ impl MucService {
         Ok(all)
     }
 
-    /// Restores the rows of a loaded room that a namesake has replaced. Must run in the room's queue.
+    /// Restores those rows of a loaded room that a namesake has overwritten. Must run in the room's queue.
     pub(super) async fn restore_own_rows(&self, name: &BareJid) -> Result<(), ChangeError> {
         let (durable, key) = (&self.modules.durable, name.as_str());
         // restores nothing during a split: namesakes that share a database would keep overwriting each other
@@ -139,7 +140,7 @@ impl MucService {
             return Ok(());
         }
         let rows = durable.load(key).await?;
-        // waits until this node has caught up, because a row and its note can arrive separately
+        // waits until this node has caught up, because a row and its safety copy can arrive separately
         if !self.has_notes(&rows)? || !self.room_exists_here(name) || !durable.has_caught_up() {
             return Ok(());
         }
@@ -156,7 +157,7 @@ impl MucService {
             + rows.write_count(&VCARDS)
             + rows.write_count(&PREFERENCES);
         if self.replicas.read(key, |home| home.local.notes.restored_at) != Some(Some(count)) {
-            // prefers the stored founder, because the room in memory might still be the namesake
+            // prefers the stored founder, because the room in memory might be the namesake that will not stay
             let founder = match stored_founder(&rows)? {
                 Founder::ANY => self.founder_of(name).await?,
                 stored => stored,
@@ -179,7 +180,7 @@ impl MucService {
         Ok(())
     }
 
-    /// Drops the notes of a loaded room, if they are not needed any more. Must run in the room's queue.
+    /// Drops the safety copies of a loaded room's rows, if no namesake is possible. Must run in its queue.
     pub(super) async fn drop_notes(&self, name: &BareJid) -> Option<()> {
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
         let is_due =
@@ -187,7 +188,7 @@ impl MucService {
         if !self.has_notes(&rows).ok()? || !is_due() {
             return None;
         }
-        // merges first, because only the merge decides which of two temporary rooms stays
+        // merges the room's copies first, because only that decides which of two temporary namesakes stays
         self.separations.unite(name, self.router.me()).await.ok()?;
         self.restore_own_rows(name).await.ok()?;
         if !is_due() {
@@ -204,8 +205,8 @@ impl MucService {
         !durable.may_lack_changes() && durable.clock_deviations().is_empty()
     }
 
-    /// Periodically queues `plan_review` for the rooms that have notes, while this node has the changes of
-    /// all nodes. A room that is never used again would otherwise keep its notes.
+    /// Periodically queues `plan_review` for the rooms that have safety copies of rows, while this node has
+    /// the changes of all nodes. A room that is never used again would otherwise keep these copies.
     pub(super) async fn review_notes(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
@@ -230,8 +231,8 @@ impl MucService {
         }
     }
 
-    /// Empties the notes about ended accounts, so that neither this room nor a namesake restores their rows.
-    /// Must run in the room's queue.
+    /// Empties the safety copies of the rows about ended accounts, so that neither this room nor a namesake
+    /// restores these rows. Must run in the room's queue.
     pub(super) async fn end_notes_of_accounts(
         &self,
         name: &BareJid,
@@ -247,8 +248,8 @@ impl MucService {
         if changes.is_empty() { Ok(()) } else { self.store_unnoted_rows(name, changes).await }
     }
 
-    /// The changes that remove the notes of a room that has ended. While a namesake is possible, the notes
-    /// are only emptied, because the namesake needs their keys to learn which of its rows were replaced.
+    /// The changes that remove the safety copies of an ended room's rows. While a namesake is possible, the
+    /// copies are only emptied: the namesake needs their keys to learn which of its rows were replaced.
     pub(super) fn end_notes(
         &self,
         rows: &OwnerRows<'_>,

@@ -17,8 +17,8 @@ use crate::messages::sets_subject;
 use crate::requests::RoomRequest;
 use crate::service::MucService;
 
-/// How long a change blocks the whole room before other stanzas are allowed to pass. This is an unmeasured
-/// default, longer than a write takes under load.
+/// How long a change that waits for the store blocks the whole room, before other stanzas are allowed to
+/// overtake it. This is an unmeasured default, longer than a write takes under load.
 const STANDSTILL_MAX: Duration = Duration::from_secs(1);
 
 /// Whether the room can handle a message to all occupants without waiting for the store.
@@ -26,12 +26,13 @@ fn is_talk(message: &Stanza) -> bool {
     !sets_subject(message) && requested_id(message).is_none()
 }
 
-/// Returns which stanzas in the room's queue `stanza` must follow, and whether it may pass a waiting change.
+/// Returns which queued stanzas `stanza` must follow, and whether it may overtake a change of the room that
+/// waits for the store.
 pub(super) fn order_of(stanza: &Stanza) -> JobOrder {
     let is_full = |jid: &Option<Jid>| jid.as_ref().is_some_and(|jid| jid.resource().is_some());
     let may_pass = match stanza.kind {
         Kind::Message(MessageType::Groupchat) => is_talk(stanza),
-        // an error from a bare address must wait, because it changes the account's stored registration
+        // an error from a bare address must not overtake, because it ends the account's stored registration
         Kind::Message(MessageType::Error) => is_full(&stanza.from),
         Kind::Message(_) => is_full(&stanza.to),
         Kind::Iq(IqType::Set) => {
@@ -75,9 +76,8 @@ impl MucService {
         self.read_room(name, |state| state.home.awaits_store) == Some(true)
     }
 
-    /// Waits for `work`, and lets other stanzas pass if that takes long. They can change the occupants and
-    /// the history, but not the stored part of the room. Must run in the room's queue, with all steps
-    /// committed.
+    /// Waits for `work`. If that takes long, later stanzas overtake it. They can change the occupants and the
+    /// history, but not what is stored. Must run in the room's queue, with all steps committed.
     pub(super) async fn wait_for_store<T>(
         &self,
         name: &BareJid,

@@ -1,5 +1,5 @@
-//! Says whether an account may read a room's archive, for a list of its conversations. The rules are
-//! those of `archive_access`, but the room is not loaded.
+//! Says whether an account is allowed to read a room's archive, for the account's list of conversations. The
+//! rules are those of `archive_access`, but the room is not loaded.
 
 use jabiru_router::archive::rooms::RoomReader;
 use jabiru_store::engine::StoreError;

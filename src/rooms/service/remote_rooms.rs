@@ -72,8 +72,7 @@ impl MucService {
         Payer::scope(Some(payer), self.modules.durable.change([change])).await.map(drop)
     }
 
-    /// Handles a message of the type `groupchat` to a bare address. Returns `false` if the account
-    /// does not know the room.
+    /// Handles a `groupchat` message to an account. Returns `false` if the account does not know the room.
     pub(super) fn take_remote_message(&self, message: &Stanza) -> Result<bool, StoreError> {
         let (Some(from), Some(to)) = (&message.from, &message.to) else { return Ok(false) };
         let (room, account, durable) = (from.bare(), to.bare(), &self.modules.durable);
@@ -88,7 +87,7 @@ impl MucService {
             // the text of a retraction or a reaction is only a fallback for old clients
             && !Description::of(message).is_amendment()
         {
-            // only the remote room knows its occupants, so all connected devices count as present
+            // assumes that all connected devices are in the room: only the remote room knows its occupants
             let sessions = self.modules.sessions.of(account.as_str());
             let connected = sessions.iter().filter(|entry| entry.row.flags & DISCONNECTED == 0);
             let present =

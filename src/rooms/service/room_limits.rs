@@ -14,7 +14,7 @@ use crate::rows::fields::ROOMS;
 use crate::rows::tables::{CREATED_ROOMS, CREATOR};
 use crate::service::MucService;
 
-/// The maximum number of ended rooms that are removed from a creator's list at a time, to fit in one change.
+/// How many ended rooms are removed at a time from an account's list of created rooms, to fit in one change.
 const REMOVED_MAX: usize = 200;
 
 pub(super) fn limit_error(text: &'static str) -> StanzaError {
@@ -50,8 +50,8 @@ impl MucService {
         Err(limit_error("you have created too many rooms"))
     }
 
-    /// Makes the room count for `account`, unless the account has too many rooms: then returns `false`. Its
-    /// rooms are those in `stored` and those in memory. Fails if this node has too many rooms in total.
+    /// Records `account` as the room's creator, or returns `false` if it has too many rooms, counting those
+    /// in `stored` and those in memory. Fails if this node has too many rooms in total.
     fn try_count(
         &self,
         name: &BareJid,

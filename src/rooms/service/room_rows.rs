@@ -38,8 +38,8 @@ pub(super) const MERGED_ROW_TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RowContent<'a> {
     /// A persistent room. Only the fields that differ from `before` are written, so that another node's
-    /// changes to the other fields are kept. Without `before`, the row as this node knows it is used. The
-    /// `stated` fields are written in any case.
+    /// changes to the other fields are kept. `before` defaults to the row as this node knows it. The fields
+    /// in `stated` are written even if they do not differ.
     Room { room: &'a StoredRoom, before: Option<&'a StoredRoom>, stated: &'a [Vec<u8>] },
     /// The record of a closed room, or no row.
     Ended(Option<&'a ClosedRoom>),
@@ -52,8 +52,8 @@ pub(super) struct KnownRoomRow {
     pub(super) content: Option<StoredRoom>,
     /// Timestamp of the latest row version that the room in memory already includes, if any.
     stamp: Option<RowTimestamp>,
-    /// The value that a write counter (`OwnerRows::write_count`) had when this node
-    /// last read the row. If the counter has increased since, the row must be read again.
+    /// The table's count of writes (`OwnerRows::write_count`) when this node last read the row. If the count
+    /// has increased since, the row must be read again.
     write_count: Option<u64>,
 }
 
@@ -90,25 +90,22 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written `room` to the row. `stamp` is the row's timestamp, as
-    /// read back from disk afterwards.
+    /// Records that this node has written `room` to the row. `stamp` is the timestamp read back from disk.
     ///
-    /// The timestamp is recorded so that this write is not mistaken for another node's change. Pass
-    /// `None` if the content on disk differs from `room`. That happens after a disk failure, or if
-    /// another node has also written the row.
+    /// The timestamp keeps this write from being mistaken for another node's change. Pass `None` if the
+    /// content on disk differs from `room`, as after a disk failure or a write by another node.
     fn record_written(&mut self, room: StoredRoom, stamp: Option<RowTimestamp>) {
         self.stamp = stamp.or(self.stamp);
         self.content = Some(room);
     }
 }
 
-/// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, a temporary
-/// record that the room was closed. Returns `(None, None)` if that record has expired, or if the
-/// row cannot be decoded.
+/// Decodes a room's row, which holds either a persistent room or a temporary record that the room was closed.
+/// Returns `(None, None)` if that record has expired, or if the row cannot be decoded.
 fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     let row = without_field_times(row);
     let closed = ClosedRoom::decode(row, now_seconds());
-    // an older version may have stored the merge of two full rooms, which cannot be written again
+    // an older version might have stored a merged room with more affiliations than a row is allowed to have
     let room = closed_room::persistent_room(row).map(StoredRoom::without_excess_affiliations);
     (closed, room)
 }
@@ -182,8 +179,8 @@ impl MucService {
         Some(row)
     }
 
-    /// Whether a persistent room has come from another node, and differs from `row`. The room, the row or
-    /// both might then have changes that the other lacks.
+    /// Whether this node has got a persistent room from another node's memory, and the room differs from its
+    /// stored `row`. The room, the row or both might then have changes that the other lacks.
     fn has_inherited_other(&self, name: &BareJid, row: &[u8]) -> bool {
         let differs = self.replicas.read(name.as_str(), |home| {
             home.local.row.content.is_none()
@@ -227,9 +224,7 @@ impl MucService {
         Ok(state)
     }
 
-    /// Writes or removes the row of a persistent room after an event in the room. `step` is the
-    /// result of the event. Does nothing if `step` does not affect the row. Returns `false` if
-    /// the write has failed.
+    /// Writes or removes the row of a persistent room, if `step` affects it. Returns `false` if that fails.
     pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) -> bool {
         let written = match step.row_action {
             RoomRowAction::Keep => return true,
@@ -246,7 +241,7 @@ impl MucService {
         if !step.is_row_stored
             && let Err(error) = self.write_room_row(name, content, Vec::new()).await
         {
-            // A warning is enough: only steps such as merges write the row here, and they confirm no request.
+            // A warning is enough: no client waits for this write, since requests store the row beforehand.
             // Two nodes have the room in memory, and its row is written with the next change.
             warn!(%error, room = %name, "cannot store a room's row");
             return false;
@@ -272,7 +267,7 @@ impl MucService {
         true
     }
 
-    /// Writes the `further` rows, and writes or removes the room's own row together with the last of them.
+    /// Writes or removes the room's own row, together with `further`: changes of its rows in other tables.
     pub(super) async fn write_room_row(
         &self,
         name: &BareJid,
@@ -301,7 +296,7 @@ impl MucService {
         };
         if is_closed && further.is_empty() {
             match self.modules.durable.change([deletion_note(name), change.clone()]).await {
-                // goes on without the deletion note: closing a room must work even over the storage quota
+                // retries without the row that marks the deletion: closing must work over the quota too
                 Err(ChangeError::OverBudget) => {}
                 result => return result.map(drop),
             }
@@ -341,7 +336,7 @@ impl MucService {
         let is_lost = self.replicas.update(name.as_str(), |home| {
             let is_lost = removed.is_none_or(|stamp| home.local.row.is_applied(stamp));
             if is_lost {
-                // forgets the row's content, so that `store_room_row` indexes all members as new ones
+                // forgets the row, so that `store_room_row` lists this room for all its members again
                 home.local.row.content = None;
             }
             is_lost
@@ -361,7 +356,7 @@ impl MucService {
         if let Err(error) = self.restore_own_rows(name).await {
             debug!(%error, room = %name, "cannot compare a room's rows with those of namesakes");
         }
-        // reads the further rows first, because a member might have moved there from the room's row
+        // reads the rows of members first, because a member might have moved there from the room's own row
         if self.refresh_rows(name).await.is_err() {
             return;
         }
@@ -458,7 +453,7 @@ impl MucService {
             }
             if step.is_replicated() || step.has_room_ended {
                 if step.closed.is_some() {
-                    // the row says that the room is closed, perhaps by a write that was reported as failed
+                    // deletes the room's data: the write that closed it might have been reported as failed
                     self.plan_clearing(name, self.running_reader(name));
                 }
                 self.carry_out_step(name, step).await;
@@ -471,8 +466,8 @@ impl MucService {
             // `home.creation` has changed, and steps do not carry it, so the backup node needs a new copy
             self.replicas.renew_copy(name.as_str()).await;
         }
-        // Rereads the further rows: if the founder has changed, other member rows are valid. A failure is
-        // logged, and the next stanza reads them again.
+        // Rereads the rows of members, subscribers and options: only those of the room's founder are valid,
+        // and the founder might have changed. A failure is logged, and the next stanza reads them again.
         let _ = self.refresh_rows(name).await;
     }
 }

@@ -12,9 +12,9 @@ use jabiru_xmpp::jid::BareJid;
 enum RoomFlow {
     /// All stanzas for a room, except forwarded ones that `follow_forwarded` has sent to a different node.
     Room(BareJid),
-    /// One sender's stanzas that other nodes have forwarded. The stanzas in transit at one time have taken
-    /// the same way, and so have the same `hops`. A stanza that comes back to this node has more hops, so it
-    /// does not follow its own earlier route again.
+    /// One sender's stanzas that other nodes have forwarded. `hops` counts the forwards. It is part of the
+    /// key, so that a stanza that comes back to this node does not follow its own earlier route again.
+    /// Stanzas that are in transit together have taken the same way, and so have the same `hops`.
     Forwarded { room: BareJid, sender: u64, hops: u8 },
 }
 
@@ -30,13 +30,13 @@ pub(super) struct RouteGuard {
 pub(super) struct RoomRoutes(Arc<FlowOrder<RoomFlow, NodeId>>);
 
 impl RoomRoutes {
-    /// Registers a stanza that goes to `home` in any case.
+    /// Records that a stanza is in transit to the node `home`, whichever route earlier stanzas have taken.
     pub(super) fn begin(&self, room: &BareJid, home: NodeId) -> RouteGuard {
         let guard = self.0.begin(&RoomFlow::Room(room.clone()), home).ok();
         RouteGuard { _room: guard, _forwarded: None }
     }
 
-    /// The route of the room's stanzas in transit, or `home` if there are none.
+    /// The node to which the room's stanzas in transit were sent, or `home` if there are none.
     pub(super) fn current(&self, room: &BareJid, home: NodeId) -> NodeId {
         let flow = RoomFlow::Room(room.clone());
         if self.0.is_idle(&flow) { home } else { self.0.follow(&flow, home).0 }

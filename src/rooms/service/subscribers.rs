@@ -46,7 +46,7 @@ use crate::subscriptions::transfer::subscription_element;
 #[derive(Debug)]
 pub(super) struct Subscribers {
     service: ServiceRef,
-    /// Caches the subscribers of one room, because a room replays hundreds of steps in a row.
+    /// Caches one room's subscribers, because a new home node replays hundreds of that room's steps in a row.
     replayed: Mutex<Option<ReplayedRoom>>,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Subscribers {
 #[derive(Debug)]
 struct ReplayedRoom {
     room: BareJid,
-    /// The sum of the write counters of the tables from which `subscribers` was read.
+    /// The count of writes to `SUBSCRIBERS` and `MEMBERS` when `subscribers` was read from these tables.
     write_count: u64,
     subscribers: Arc<SubscriberList>,
 }
@@ -86,7 +86,7 @@ impl Subscribers {
         Arc::new(Self { service: service.clone(), replayed: Mutex::default() })
     }
 
-    /// The sessions in this cluster that get the events of an account.
+    /// The sessions of `account` in this cluster that get the MUC/Sub events of its subscriptions.
     pub(super) fn sessions_for_events(&self, account: &BareJid) -> Vec<(Jid, SessionRef)> {
         let entries = self.service.modules.sessions.of(account.as_str());
         let available = entries.iter().filter(|entry| gets_events(&entry.row));
@@ -95,8 +95,8 @@ impl Subscribers {
             .collect()
     }
 
-    /// Routes an event to its accounts on other servers. Returns the sessions in this cluster that still need
-    /// the event. The sessions in `audience` have got the original stanza.
+    /// Routes a MUC/Sub event to the subscribers on other servers. Returns the sessions in this cluster that
+    /// still need the event. The occupants' sessions (`audience`) have got the stanza that the event wraps.
     pub(super) fn route_event(
         &self,
         event: &SubscriberEvent,
@@ -186,7 +186,8 @@ impl Subscribers {
         sessions.map(|(jid, _)| jid).collect()
     }
 
-    /// Computes the events of a step that a new home node replays before it has cached the room's rows.
+    /// Computes the MUC/Sub events of a step that a new home node replays before it has cached the room's
+    /// subscribers.
     pub(super) fn events_to_replay(
         &self,
         state: &RoomState,
@@ -282,8 +283,8 @@ impl Subscribers {
         Ok((unwilling, missing))
     }
 
-    /// The accounts that `stanza` might subscribe, but that block its sender or `room`, or to which the
-    /// sender is a stranger.
+    /// The accounts that `stanza` might subscribe, but that block its sender or `room`, or that refuse the
+    /// sender as a stranger.
     async fn unwilling_subscribers(
         &self,
         room: &BareJid,

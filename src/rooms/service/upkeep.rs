@@ -24,23 +24,23 @@ use crate::service::further_rows::BATCH_ROWS_MAX;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomStep};
 
-/// The pause before each part, in which the room handles stanzas. This is an unmeasured default.
+/// The pause between two parts of a room's background work, to let it handle stanzas. Unmeasured default.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause before announcing presence that the flood limit has held back. By default, that limit admits one
+/// The pause before announcing presence that the rate limit has held back. By default, that limit admits one
 /// presence in three seconds.
 const PRESENCE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause after the store has failed. This is an unmeasured default.
+/// The pause before a room's background job tries again after a failure of the store. Unmeasured default.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// What an upkeep job deletes if it finds that its room does not exist.
+/// What a room's background job deletes if it finds that the room does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Leftovers {
     /// Nothing. The job is for a running room, and the end of a room queues a separate job.
     None,
-    /// The further rows. The archive stays, because the room might have ended only on this side of a network
-    /// split. Rows of namesakes with other founders stay too.
+    /// The rows of members, subscribers and options, except those of namesakes with other founders. The
+    /// archive stays, because the room might have ended only on this side of a network split.
     Rows(Founder),
     /// The rows, the archive and the vCard. A namesake of this room keeps its own data.
     All(RoomReader),
@@ -57,12 +57,12 @@ impl MucService {
             && state.fork.is_none()
     }
 
-    /// Queues an upkeep job for a running room, unless such a job is waiting.
+    /// Queues a job for a running room's background work, unless such a job is waiting.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
         self.queue_upkeep(name, PAUSE, Leftovers::None);
     }
 
-    /// Queues an upkeep job that announces the presence which the flood limit has held back.
+    /// Queues a job that announces the presence which the rate limit has held back.
     pub(super) fn plan_withheld_presence(&self, name: &BareJid) {
         self.queue_upkeep(name, PRESENCE_PAUSE, Leftovers::None);
     }
@@ -77,7 +77,8 @@ impl MucService {
         self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All(reader));
     }
 
-    /// Drops the notes of a room (`own_rows`), and all its data if it has ended on all nodes.
+    /// Queues a job that drops the safety copies of a room's rows (`own_rows`), or all its data if the room
+    /// has ended on all nodes.
     pub(super) fn plan_review(&self, name: &BareJid) {
         self.queue_upkeep(name, PAUSE, Leftovers::AfterAbsence);
     }
@@ -106,7 +107,7 @@ impl MucService {
             return;
         }
         let is_review = leftovers == Leftovers::AfterAbsence;
-        // a job of `plan_review` first merges the copies: returning occupants might revive a temporary room
+        // after nodes were absent, merges the copies first: returning occupants might revive a temporary room
         if self.open_room(name).await.is_err()
             || is_review && Box::pin(self.separations.unite(name, self.router.me())).await.is_err()
         {
@@ -148,8 +149,7 @@ impl MucService {
         self.finish_changes(name).await;
     }
 
-    /// Whether the room has ended on all nodes. Must be called after `open_room` and `unite` have found no
-    /// room.
+    /// Whether the room has ended on all nodes. Call it after `open_room` and `unite` have found no room.
     async fn has_ended_for_all(&self, name: &BareJid) -> bool {
         // a row that cannot be decoded does not count as closed, although its room does not run either
         let is_closed = |row: &[u8]| {
@@ -168,8 +168,8 @@ impl MucService {
             && self.router.home_node_of(name) == self.router.me()
     }
 
-    /// Writes the rows of a room's surplus members. Returns the step that takes them out of the
-    /// room's own row.
+    /// Moves members beyond `INLINE_MEMBERS_MAX` out of the room's own row: writes a separate row for each,
+    /// and returns the step that removes them from the room's row.
     async fn move_members(&self, name: &BareJid) -> Option<RoomStep> {
         let surplus = |state: &RoomState| {
             self.has_surplus_members(state).then(|| (state.stored.clone(), state.founder))

@@ -48,7 +48,8 @@ impl MucService {
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
         let room = name.as_str();
         let changes = if vcard.is_empty() {
-            // also removes the vCard's founder, or a namesake's vCard would later count as this room's
+            // also removes the row that says which room the vCard belongs to, or a namesake's vCard would
+            // later count as this room's
             vec![VCARDS.remove(room, &()), DETAILS.remove(room, VCARD_MARK)]
         } else {
             let mark = Granted(Detail(String::new()), self.founder_of(name).await?);

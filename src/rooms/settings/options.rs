@@ -99,7 +99,7 @@ pub struct RoomOptions {
     pub language: String,
     /// How many messages a user gets at most on entering. `None`: as many as the service keeps.
     pub history_max: Option<u32>,
-    /// The pause between two messages of an account (XEP-0500), or 0.
+    /// The minimum time between two messages of an account (XEP-0500), or 0.
     pub slow_mode_seconds: u32,
     /// Whether users who are allowed to enter can list the occupants' nicknames without entering.
     pub lists_occupants: bool,

@@ -32,7 +32,7 @@ pub(crate) struct FanOut {
     seeing_sessions: usize,
     /// Number of the subscribers that get changes of affiliations.
     subscribers: usize,
-    /// The cost of one pass over all occupants, in stanzas.
+    /// The cost of searching all occupants for recipients once, as a number of stanzas.
     search: usize,
     /// The cost of sending the presence of all occupants to one session, in stanzas.
     all_presence: usize,

@@ -163,7 +163,7 @@ pub(super) fn presence_to_others(
     occupant: &Occupant,
     details: &PresenceDetails,
 ) -> [RoomOutput; 2] {
-    // recipients are chosen at the end of the step, when the occupant already has the new nickname
+    // leaves the occupant out by its new nickname, because recipients are chosen at the end of the step
     let except = details.new_nick.as_deref().unwrap_or(occupant.address.resource());
     let output = |recipients, sees_address| {
         let stanza = presence(state, occupant, details, (sees_address, false));

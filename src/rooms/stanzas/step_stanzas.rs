@@ -84,7 +84,7 @@ impl StepStanzas {
         }
         let audience = state.audience();
         let mut bytes = all.iter().map(|(_, stanza)| stanza.len()).sum();
-        // a step that only changes the history shares its list of recipients with the previous, counted step
+        // does not count the list of recipients if it is shared with the previous step, which has counted it
         if step.changes.iter().any(|change| !matches!(change, RoomChange::HistoryMessage { .. })) {
             bytes += size_of_val(&*audience);
         }

@@ -41,12 +41,12 @@ const DEDUP_IDS_MAX: usize = 1_024;
 /// this number plus twice the number of occupants.
 const ABSENT_CACHED_MAX: usize = 64;
 
-/// Written in place of a missing fork if `encode_fork` has more data to append. No version of the server can
-/// decode these bytes as a fork.
+/// Encodes that `fork` is `None` when more data follows it. No version of the server can decode these bytes
+/// as a `Fork`.
 const NO_FORK: [u8; 2] = [1, 0x80];
 
-/// Ends the encoded flood counters if more data follows. No counter begins with this byte, because a counter
-/// begins with the length of an address, which is never 0.
+/// Ends the encoded counters of the senders' rate limits if more data follows. No counter begins with this
+/// byte, because a counter begins with the length of an address, which is never 0.
 const END_OF_RATES: u8 = 0;
 
 /// A session of an occupant, as a recipient of the room's stanzas.
@@ -61,7 +61,7 @@ pub struct Listener {
     pub(super) sees_addresses: bool,
 }
 
-/// The listeners of a room, computed when they are first needed. Ignored when two rooms are compared.
+/// The sessions of a room's occupants, listed when first needed. Ignored when two rooms are compared.
 #[derive(Debug, Clone, Default)]
 struct AudienceCache(OnceLock<Arc<[Listener]>>);
 
@@ -73,8 +73,8 @@ impl PartialEq for AudienceCache {
 
 impl Eq for AudienceCache {}
 
-/// The byte that marks a stand-in (`HomeState::is_stand_in`) in the state that is sent to another node. It
-/// follows `HomeState::unstored_tags`.
+/// Marks, in the encoded state, a room that was loaded from disk while silent nodes might still have been
+/// running it (`HomeState::is_stand_in`). The byte follows `HomeState::unstored_tags`.
 const STAND_IN: u8 = 1;
 
 /// The complete state of a room.
@@ -231,9 +231,9 @@ impl RoomState {
     }
 
     /// The tag with which a private room marks its archived messages, to hide them from namesakes
-    /// (`merge::namesakes`). Usually the tag is the founder. A temporary room has a tag of its own, because
-    /// it might be lost before it meets a namesake. A locked room uses the founder, because only the owner
-    /// can speak there.
+    /// (`merge::namesakes`). Usually the tag is the founder. A temporary room has a tag of its own: if it is
+    /// lost before a merge, a namesake with the same founder must not show its messages. A locked room uses
+    /// the founder, because only the owner can speak there.
     pub(super) fn message_tag(&self) -> Founder {
         let is_temporary = !self.stored.settings.is_persistent && self.locked_since.is_none();
         if is_temporary && self.founder != Founder::ANY {
@@ -359,7 +359,7 @@ impl RoomState {
         }
     }
 
-    /// The step to send to the backup node, with the changed flood counters attached. If `step` is not
+    /// The step to send to the backup node, with the changed counters of the rate limits. If `step` is not
     /// replicated but has changed a counter, as a private message does, an empty step carries the counters.
     pub(super) fn step_for_backup(&mut self, step: RoomStep) -> Option<RoomStep> {
         let rates = self.home.rates.take_uncopied();
@@ -412,7 +412,7 @@ impl RoomState {
             }
             RoomChange::Locked(since) => {
                 self.locked_since = since;
-                // a room is locked only at its creation, so this is where it gets its founder
+                // a room is locked only when it is created, so this sets the founder of a new room
                 if since.is_some() {
                     self.founder = self.founder_with(&self.stored);
                 }

@@ -160,7 +160,7 @@ pub struct RoomStep {
     pub changes: Vec<RoomChange>,
     /// The stanzas to send, in order.
     pub outputs: Vec<RoomOutput>,
-    /// The sender's flood counters, encoded. They are appended to the step that the backup node gets.
+    /// The encoded counters of the sender's rate limits. They are appended to the step for the backup node.
     #[serde(skip)]
     pub rates: Vec<u8>,
     /// The room has ended: it has no occupants, and is not persistent.
@@ -169,8 +169,8 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The base for writing the room's row: only the fields in which the room differs from this value are
-    /// written. Without a value, the base is the row as this node last read or wrote it.
+    /// The value with which the room is compared when its row is written: only the fields that differ are
+    /// written. If it is `None`, the room is compared with the row as this node last read or wrote it.
     ///
     /// Only a step that merges two copies of the room sets it. Either copy might be on disk, so the value
     /// combines the outdated fields of both copies, and all these fields are written.
@@ -194,13 +194,11 @@ pub struct RoomStep {
     /// the message in the archive. `None` if the step retracts no archived message.
     #[serde(skip)]
     pub tombstone: Option<(String, Bytes)>,
-    /// The room's new vCard, if the owner asks to change it. Empty bytes remove the vCard. A step
-    /// with a new vCard contains nothing else. The room service stores the vCard, and then calls
-    /// [`announce_vcard`](crate::iq::vcard::announce_vcard).
+    /// The room's new vCard, if the owner asks to change it; empty to remove it. The step then contains
+    /// nothing else. The room service stores the vCard, and then calls `announce_vcard`.
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
-    /// The record that the room was closed (destroyed). `Some` only if this step closes a
-    /// persistent room.
+    /// The record that the room was closed (destroyed). `Some` only if this step closes a persistent room.
     ///
     /// The record is stored in the room's database row, in place of the room's data. Until the
     /// record expires, attempts to enter the room get the error `gone`, with the recorded reason
@@ -211,8 +209,8 @@ pub struct RoomStep {
     /// stanza is handled again when they are stored ([`row_access`](crate::rows::row_access)).
     #[serde(skip)]
     pub row_changes: Vec<DurableChange>,
-    /// What the room service has to store in the room's own row, together with `row_changes`. If the planned
-    /// room is not persistent, the row is removed, or replaced by `closed`.
+    /// The room as it will be after the request. The room service stores it in the room's own row, together
+    /// with `row_changes`. If it is not persistent, the row is removed, or replaced by `closed`.
     #[serde(skip)]
     pub planned_room: Option<Box<StoredRoom>>,
     /// The fields of `planned_room` that are written even if this node's row already has the same values.
@@ -227,13 +225,13 @@ pub struct RoomStep {
     /// Whether another home node might already have sent the step's message.
     #[serde(skip)]
     pub is_repeated: bool,
-    /// The archive id of the original message, if the stanza was only a repetition.
+    /// The archive id of the original message, if the stanza repeats one that the room has already sent.
     #[serde(skip)]
     pub original: Option<ArchiveId>,
     /// Whether a loss of nodes has caused the step. The other side of a split might not make the same change.
     #[serde(skip)]
     pub is_one_sided: bool,
-    /// The accounts and domains that can be notified of the room's messages from this step on.
+    /// The accounts and domains that this step newly allows to be notified of the room's later messages.
     #[serde(skip)]
     pub admitted: Vec<BareJid>,
     /// The real addresses of the sessions that the step removes from the room, as by a kick or a ban.

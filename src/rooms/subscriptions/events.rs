@@ -54,7 +54,7 @@ impl RoomState {
         self.admitted_as(account, listed).map(|_| &listed.subscriber)
     }
 
-    /// All subscribers who may be in the room, ordered by address.
+    /// All subscribers who are allowed to be in the room, ordered by address.
     pub(crate) fn subscribers(&self) -> impl Iterator<Item = (&BareJid, &Subscriber)> {
         let entries = self.home.rows.subscribers.entries().iter();
         entries.filter_map(|(account, listed)| {

@@ -85,7 +85,7 @@ impl RoomHandler<'_> {
     }
 
     /// Plans the subscriptions that begin or end with the new affiliations `entries`, and adds their rows to
-    /// `changes`. `learn` must have been called for the accounts.
+    /// `changes`. The accounts' memberships must be in the cache (`learn`).
     pub(crate) fn plan_for_entries(
         &self,
         entries: &[NewEntry<'_>],
@@ -173,7 +173,7 @@ impl RoomHandler<'_> {
     pub(crate) fn announce_subscriptions(&mut self, changes: SubscriptionChanges) {
         let SubscriptionChanges { begun, ended } = changes;
         let count = begun.len() + ended.len();
-        // each change is announced to the other subscribers only if that stays within the limit of stanzas
+        // the changes are announced to the other subscribers only if that takes at most `STANZAS_MAX` stanzas
         let is_few =
             count > 0 && count * self.state.subscriber_count(EventNode::Subscribers) <= STANZAS_MAX;
         for (account, subscriber, affiliation) in &ended {
@@ -228,8 +228,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Adds a stored subscription to the cache, so that it already applies in this step. `learn` must have
-    /// been called for the account.
+    /// Adds a stored subscription to the cache, so that it already applies in this step. The account's
+    /// membership must be in the cache (`learn`).
     pub(super) fn list_subscriber(&mut self, account: &BareJid, subscriber: Subscriber) {
         let rows = &mut self.state.home.rows;
         let listed =

@@ -21,8 +21,8 @@ use crate::parts::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, ro
 use crate::parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::state::RoomState;
 
-/// Tells the other nodes of a change to a room's record. Usually the room's home node sends it, but any node
-/// can report that an account has ended.
+/// Tells the other nodes of a change to the record of a room's lost sessions. Usually the room's home node
+/// sends it, but any node can report that an account has ended.
 pub(in crate::service) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -31,18 +31,18 @@ pub(in crate::service) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
 pub(in crate::service) const COLLECT: Service<(BareJid, Vec<NodeId>, bool), Awaited> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Asks an older node for the records from before this node's start.
+/// Asks an older node for the records of rooms' lost sessions from before this node's start.
 pub(in crate::service) const INHERIT: Service<(), Inheritance> =
     Service::new(57, "occupants awaited so far", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// The maximum total size of the records. Further records are dropped with a warning, and their sessions are
-/// told on their return that they have left the room. Unmeasured default.
+/// The maximum total size of the records of lost sessions. Further records are dropped with a warning, and
+/// their sessions are told on their return that they have left the room. Unmeasured default.
 const BYTES_MAX: usize = 64 << 20;
 
-/// How long a record is kept once none of its sessions is on a silent node any more. Unmeasured default.
+/// How long a room's lost sessions are remembered once none of them is on a silent node. Unmeasured default.
 const KEPT_TIME: Duration = Duration::from_secs(5 * 60);
 
-/// What is needed to restore a temporary room that has ended while it awaited sessions.
+/// What is needed to restore a temporary room that has ended while it waited for sessions of silent nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::service) struct EmptiedRoom {
     stored: StoredRoom,
@@ -94,7 +94,7 @@ pub(in crate::service) enum AwaitedChange {
     Listed(Vec<Jid>),
     /// A temporary room's state, in case its home and backup nodes are lost too. `None` if it is persistent.
     Kept(Option<Box<EmptiedRoom>>),
-    /// These sessions must not come back: the room has expelled them, or their accounts have ended.
+    /// These sessions must not be readmitted: the room has expelled them, or their accounts have ended.
     Removed(Vec<Jid>),
 }
 
@@ -110,7 +110,7 @@ impl AwaitedChange {
     }
 }
 
-/// What a room needs to take its sessions back. Nodes of 0.3.0 append a revision, which is ignored.
+/// What a room needs to readmit its lost sessions. Version 0.3.0 appends a number, which is ignored.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Awaited {
     /// Each session, with how often the room was unloaded since its loss. Step numbers restart at each load.
@@ -118,7 +118,7 @@ pub(in crate::service) struct Awaited {
     pub(in crate::service) emptied: Option<Box<EmptiedRoom>>,
 }
 
-/// The answer to [`INHERIT`]. Nodes of 0.3.0 append revisions, which are ignored.
+/// The answer to [`INHERIT`]. Version 0.3.0 appends further fields, which are ignored.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Inheritance {
     pub(in crate::service) silent_nodes: Vec<(NodeId, NodeName)>,
@@ -128,7 +128,7 @@ pub(in crate::service) struct Inheritance {
     pub(in crate::service) times: Option<BTreeMap<NodeId, Duration>>,
 }
 
-/// What one room awaits.
+/// The record of the sessions that one room has lost with silent nodes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Record {
     awaited: Awaited,
@@ -157,7 +157,7 @@ impl Record {
         lost.chain(addresses).chain(emptied).sum()
     }
 
-    /// The occupants that the awaited clients might still show in their lists.
+    /// The occupants that the clients on silent nodes might still show in their lists.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &Jid> {
         let lost = self.awaited.lost.values().map(|(lost, _)| lost.occupant.address.as_jid());
         lost.chain(&self.listed)
@@ -168,7 +168,7 @@ fn address_bytes(jid: &Jid) -> usize {
     jid.as_str().len() + ENTRY_BYTES
 }
 
-/// The records on this node.
+/// This node's records of the sessions that rooms have lost with silent nodes.
 #[derive(Debug, Default)]
 pub(in crate::service) struct AwaitedByRoom {
     rooms: BTreeMap<BareJid, Record>,
@@ -182,24 +182,23 @@ impl AwaitedByRoom {
         self.rooms.is_empty()
     }
 
-    /// Whether a room awaits a session on a node for which `is_meant` returns `true`.
+    /// Whether a room waits for the return of a lost session on a node that `is_meant` selects.
     pub(super) fn awaits(&self, room: &BareJid, is_meant: impl Fn(NodeId) -> bool) -> bool {
         let Some(record) = self.rooms.get(room) else { return false };
         record.gone().any(|lost| lost.node().is_some_and(&is_meant))
     }
 
-    /// If a private room of this name awaits a lost session, returns that room's founder.
+    /// If a private room of this name waits for the return of a lost session, returns that room's founder.
     pub(super) fn private_founder(&self, room: &BareJid) -> Option<u32> {
         self.rooms.get(room)?.gone().find_map(|lost| lost.was_private.then_some(lost.founder))
     }
 
-    /// Whether the record of a room has a session, lost or adopted.
+    /// Whether any lost session of this room is recorded, adopted or not.
     pub(super) fn knows(&self, room: &BareJid) -> bool {
         self.rooms.get(room).is_some_and(|record| !record.awaited.lost.is_empty())
     }
 
-    /// Whether there is space for more records. If not, logs a warning, because the caller drops data of
-    /// `room`.
+    /// Whether more lost sessions can be recorded. If not, logs a warning that data of `room` is dropped.
     fn has_space_for(&mut self, room: &BareJid) -> bool {
         let has_space = self.bytes < BYTES_MAX;
         if !has_space && let Some(count) = self.full_warning.record_event() {
@@ -263,14 +262,13 @@ impl AwaitedByRoom {
         }
     }
 
-    /// The records with a session on a node for which `is_meant` returns `true`.
+    /// The records of those rooms that have lost a session on a node that `is_meant` selects.
     pub(super) fn records_of(&self, is_meant: impl Fn(NodeId) -> bool) -> Vec<(BareJid, Record)> {
         let meant = self.rooms.iter().filter(|(_, record)| record.nodes().any(&is_meant));
         meant.map(|(room, record)| (room.clone(), record.clone())).collect()
     }
 
-    /// Adds the records of another node. If this node has a record of the same room, it keeps its own, which
-    /// might be newer.
+    /// Adds another node's records of lost sessions. Skips rooms that have a record here, which may be newer.
     pub(super) fn inherit(&mut self, records: Vec<(BareJid, Record)>) {
         for (room, record) in records {
             if !self.rooms.contains_key(&room) && self.has_space_for(&room) {
@@ -280,7 +278,7 @@ impl AwaitedByRoom {
         }
     }
 
-    /// The accounts that have an affiliation with a recorded room.
+    /// The accounts that have an affiliation with one of the temporary rooms that are saved in the records.
     pub(in crate::service) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let rooms = self.rooms.values().filter_map(|record| record.awaited.emptied.as_deref());
         rooms.flat_map(|room| room.stored.affiliations.keys())
@@ -293,7 +291,7 @@ impl AwaitedByRoom {
         })
     }
 
-    /// Removes the affiliations of these accounts. Bans stay.
+    /// Removes the affiliations of these accounts from the temporary rooms in the records. Bans stay.
     pub(in crate::service) fn end_affiliations(&mut self, ended: &BTreeSet<BareJid>) {
         for room in self.rooms.values_mut().filter_map(|record| record.awaited.emptied.as_mut()) {
             room.stored.affiliations.retain(|account, entry| {
@@ -302,7 +300,7 @@ impl AwaitedByRoom {
         }
     }
 
-    /// Forgets an adopted session. Returns the original session, and the last step that it has got.
+    /// Forgets an adopted session. Returns the original session, and the last step whose messages it has got.
     pub(super) fn take_adopted(&mut self, room: &BareJid, jid: &Jid) -> Option<(SessionRef, u64)> {
         let record = self.rooms.get_mut(room)?;
         let adopted = record.adopted.remove(jid)?;
@@ -339,7 +337,7 @@ impl AwaitedByRoom {
         Awaited { lost: back, emptied }
     }
 
-    /// Drops each record in which no session has been on a silent node for the last [`KEPT_TIME`].
+    /// Forgets a room's lost sessions when none of them has been on a silent node for [`KEPT_TIME`].
     pub(super) fn expire(&mut self, now: Instant, is_silent: impl Fn(NodeId) -> bool) {
         self.rooms.retain(|_, record| {
             if record.nodes().any(&is_silent) {

@@ -41,7 +41,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 #[derive(Debug)]
 pub(in crate::service) struct HistoryChecks {
     service: ServiceRef,
-    /// Counts the changes of membership in which a node has begun to serve, or has come back.
+    /// Counts the changes of the cluster in which a node has begun to serve, or has come back.
     returns: AtomicU64,
     reading: Semaphore,
 }
@@ -52,12 +52,12 @@ impl HistoryChecks {
         Arc::new(Self { service: service.clone(), returns: AtomicU64::new(0), reading })
     }
 
-    /// Updates `returns`. Must be called before the rooms learn of the new cluster members, `now`.
+    /// Counts in `returns` if a node is new or back. Call it before the rooms learn of the new nodes, `now`.
     pub(in crate::service) fn note_returned_nodes(&self, now: &ClusterMembers) {
         let before = self.service.members.lock().clone();
         let has_returned = |member: &ClusterMember| {
             let known = before.as_ref().and_then(|before| before.get(member.node.id));
-            // counts a replaced node too: it goes from joining straight to leaving, but brings its messages
+            // also counts a node that leaves without having served: it brings its archived messages too
             let has_not_served = known.is_none_or(|known| known.state == NodeState::Joining);
             member.state == NodeState::Serving && known != Some(member)
                 || member.state == NodeState::Leaving && has_not_served
@@ -79,15 +79,15 @@ impl HistoryChecks {
         }
     }
 
-    /// Starts to compare the room's history with its archive. A comparison that is still running ends.
+    /// Starts a task that compares the room's history with its archive. An earlier such task stops.
     pub(in crate::service) fn check_history_again(self: &Arc<Self>, name: &BareJid) {
         let number = rand::random();
         self.service.replicas.update(name.as_str(), |home| home.local.history_check = number);
         spawn(Arc::clone(self).compare_until_whole(name.clone(), number));
     }
 
-    /// Returns a room's archive reader for the comparison with the id `number`. Returns `None` if the room
-    /// was unloaded, or if a newer comparison has begun.
+    /// Returns a room's archive reader for the task `number`, which compares the history with the archive.
+    /// Returns `None` if the room was unloaded, or if a newer such task has begun.
     fn reader_for_check(&self, name: &BareJid, number: u64) -> Option<RoomReader> {
         self.service.replicas.read(name.as_str(), |home| {
             (home.local.history_check == number).then_some(home.state.archive_reader())
@@ -116,7 +116,7 @@ impl HistoryChecks {
             if is_whole || !is_compared {
                 let reading = self.reading.acquire().await;
                 let room_reader = self.reader_for_check(&name, number)?;
-                // reads twice the history's length, so that even the oldest messages in it can be ordered
+                // reads twice the history's length, to find the archive's order even for its oldest messages
                 let count = self.service.config_of(&name).history_max.saturating_mul(2);
                 let is_unread =
                     self.service.read_room(&name, |state| state.home.unread_before > 0)?;

@@ -21,29 +21,29 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// Asks a room's home node to correct the lists. The answer has the viewers that are not in the room. It is
-/// `None` if that node cannot open the room.
+/// Asks a room's home node to correct the lists of occupants that some clients show. The answer has those of
+/// their sessions that are not in the room. It is `None` if that node cannot open the room.
 pub(in crate::service) const CORRECT_LISTS: Service<DoubtfulLists, Option<Vec<Jid>>> =
     Service::new(53, "lists of occupants", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// Number of rooms that a node asks at a time. Unmeasured default.
+/// How many rooms a node asks at a time to correct its clients' lists of occupants. Unmeasured default.
 const ROOMS_MAX: usize = 4;
 
-/// Maximum number of exit presences for one viewer, so that they fit into its outbox. Unmeasured default.
+/// The most unavailable presences that a session is sent at once, to fit into its outbox. Unmeasured default.
 const EXITS_MAX: usize = 2_000;
 
-/// The sessions of one node in a room, and the occupants that they might show wrongly.
+/// One node's sessions in a room (`viewers`), and the occupants that their clients might show wrongly.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::service) struct DoubtfulLists {
     pub(in crate::service) room: BareJid,
     pub(in crate::service) viewers: Vec<Jid>,
     pub(in crate::service) changed: BTreeSet<FullJid>,
-    /// Whether the viewers show all occupants correctly, apart from those in `changed`.
+    /// Whether the clients show all occupants correctly, apart from those in `changed`.
     pub(in crate::service) is_complete: bool,
 }
 
 impl DoubtfulLists {
-    /// Returns the stanzas that correct the viewers in the room, and the viewers that are not in the room.
+    /// Returns the presence that corrects the clients' lists, and the sessions that are not in the room.
     fn compare(&self, state: &RoomState) -> (Vec<RoomOutput>, Vec<Jid>) {
         let (inside, outside): (Vec<Jid>, Vec<Jid>) =
             self.viewers.iter().cloned().partition(|jid| state.occupant_by_jid(jid).is_some());
@@ -84,7 +84,7 @@ impl Separations {
         }
     }
 
-    /// Asks the rooms of this node's sessions to correct their lists. Returns whether all rooms have done so.
+    /// Asks rooms to correct the lists of occupants that this node's clients show. Returns whether all did.
     pub(in crate::service) async fn correct_lists(&self, separation: &Separation) -> bool {
         let mut by_room = BTreeMap::<BareJid, BTreeMap<Jid, Arc<BoundSession>>>::new();
         for session in &separation.sessions {
@@ -122,8 +122,9 @@ impl Separations {
         let name = lists.room.as_str();
         let answer = self.service.modules.cluster.call_home(CORRECT_LISTS, name, &lists).await;
         let Ok(Some(outside)) = answer else { return false };
-        // The viewers that were not in the room send it a probe to learn that. The call above might have
-        // overtaken a client's entry, but a probe cannot.
+        // Each session that was not in the room probes it, and learns from the answer whether it is an
+        // occupant. The call above might have overtaken the client's presence for entering, but a probe
+        // cannot.
         for session in outside.iter().filter_map(|jid| sessions.get(jid)) {
             self.service.probe_rooms(session, &DeliveryToken::default(), |room| room == name);
         }

@@ -7,18 +7,18 @@ use jabiru_session_manager::session::BoundSession;
 
 use crate::parts::creation::Creation;
 
-/// Returns the `Creation` numbers in a session's marks for `room`, the latest last.
+/// Returns the `Creation` of each private room named `room` that a session remembers, the latest last.
 fn creations(known: &DedupWindow, room: &str) -> impl Iterator<Item = u32> {
     known.values_of(RoomFact::InPrivateRoom, room).filter_map(|value| value.try_into().ok())
 }
 
-/// Notes that `session` is in the private room with this name and creation.
+/// Makes `session` remember that it is in the private room `room`. `creation` tells it from its namesakes.
 pub(in crate::service) fn note(session: &BoundSession, room: &str, creation: Creation) {
     session.note_seen(RoomFact::InPrivateRoom(creation.0).id(room));
 }
 
-/// Removes the marks for `room`. Must be called when a room sends `session` its own presence, because the
-/// session might have entered another room of that name.
+/// Makes `session` forget which private room named `room` it is in. Must be called when a room sends the
+/// session its own presence, because the session might have entered another room of that name.
 pub(in crate::service) fn forget(session: &BoundSession, room: &str) {
     let mut known = session.dedup_window();
     let outdated = Vec::from_iter(creations(&known, room));

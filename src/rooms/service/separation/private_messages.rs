@@ -1,4 +1,5 @@
-//! Stores the tags by which a room finds the messages that were written while it was private (`namesakes`).
+//! Stores the tags by which a room selects, in an archive that it shares with namesakes, the messages that
+//! were written while it was private (`namesakes`).
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use crate::service::MucService;
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 
 impl MucService {
-    /// Writes a room's `unstored_tags` to the store, and waits only briefly for the result. After a failure,
-    /// the next stanza tries again, even if the room has moved to another node. Must run in the room's queue.
+    /// Stores the tags that select the room's private messages in the archive, and waits only briefly. After
+    /// a failure, the next stanza tries again, even at another home node. Must run in the room's queue.
     pub(in crate::service) async fn keep_private_messages(&self, name: &BareJid) -> Option<()> {
         let is_due = self.replicas.read(name.as_str(), |home| {
             !home.local.is_storing_tags && !home.state.home.unstored_tags.is_empty()
@@ -46,8 +47,8 @@ impl MucService {
         timeout(MERGED_ROW_TIME_MAX, task).await.ok().map(drop)
     }
 
-    /// Gives the backup node a room's unstored tags, because steps do not carry them. Must run in the room's
-    /// queue, after the room's latest step was committed.
+    /// Sends the backup node a new copy of the room if tags of its private messages are not stored yet,
+    /// because steps do not carry them. Must run in the room's queue, after its latest step was committed.
     pub(in crate::service) async fn copy_unstored_tags(&self, name: &BareJid) {
         if self.read_room(name, |state| state.home.unstored_tags.is_empty()) == Some(false) {
             self.replicas.renew_copy(name.as_str()).await;

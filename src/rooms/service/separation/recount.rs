@@ -22,7 +22,7 @@ use crate::rows::tables::{Counted, DETAILS, Detail, MEMBERS, REGISTRATIONS, WORN
 use crate::service::MucService;
 use crate::state::RoomState;
 
-/// The counts that are corrected: those that are shown, or compared with a limit.
+/// The kinds of rows whose stored counts are corrected: these counts are shown, or compared with a limit.
 const KINDS: [Counted; 3] = [Counted::Members, Counted::Registrations, Counted::Wearers];
 
 const PAGE_ROWS: usize = 1_000;

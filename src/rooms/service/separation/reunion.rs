@@ -88,8 +88,8 @@ impl Separations {
             .then_some(owner)
     }
 
-    /// Waits for the nodes that are about to join, whose copies of the room and sessions are out of reach
-    /// until then. Also waits for `caller`, which has contacted this node but might still count as silent.
+    /// Waits for the nodes that are about to join the cluster: their sessions, and their copies of the room,
+    /// are out of reach until then. Also waits for the node `caller`, which might still count as silent.
     pub(in crate::service) async fn wait_for_members(&self, name: &BareJid, caller: NodeId) {
         let (cluster, key) = (&self.service.modules.cluster, name.as_str());
         let arrival = Some(self.latest_arrival());
@@ -142,9 +142,9 @@ impl Separations {
         self.unite(name, me).await.ok()
     }
 
-    /// Drops presence that might be wrong from the queue of an adopted session. The client's own exits are
-    /// always dropped, because the session that gets the queue probes its rooms. Other presence is dropped
-    /// only if the lists of occupants will be corrected.
+    /// Drops room presence that might be wrong from the queue of an adopted session. Presence that says that
+    /// the client itself has left is always dropped, because the session that gets the queue probes its
+    /// rooms. Other presence is dropped only if the lists of occupants will be corrected.
     pub(in crate::service) fn drop_doubtful_presence(
         &self,
         session: &BoundSession,
@@ -153,8 +153,8 @@ impl Separations {
         let is_back = |node| self.service.modules.cluster.members().contains(node);
         let is_corrected = session.stream.adoption().is_some_and(|from| is_back(from.node))
             || self.service.modules.sessions.is_catching_up.load(Ordering::Relaxed);
-        // When the client's own exit is dropped, its earlier entry is dropped too. That exit might have
-        // replaced a real one in the queue, and the entry alone would show the client as an occupant.
+        // When the client's own unavailable presence is dropped, its earlier available presence is dropped
+        // too. The client might really have left, and would otherwise see itself as an occupant.
         let mut exited: Vec<Jid> = Vec::new();
         for part in queue.iter_mut().rev() {
             for item in std::mem::take(*part).into_iter().rev() {
@@ -175,8 +175,8 @@ impl Separations {
         }
     }
 
-    /// If a stanza is an occupant's presence that may hold only for one side of a split, returns its sender
-    /// and whether it is the recipient's own.
+    /// If a stanza is an occupant's presence that might be true on only one side of a split, returns its
+    /// sender, and whether it is the recipient's own presence.
     fn doubtful_presence(&self, stanza: &Bytes) -> Option<(Jid, bool)> {
         let stanza = StanzaClass::of(stanza).is_presence().then(|| stanza.clone())?;
         let presence = Stanza::parse_bytes(stanza).ok().filter(|stanza| {

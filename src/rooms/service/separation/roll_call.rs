@@ -51,16 +51,18 @@ pub(in crate::service) struct Attendees {
     /// already reach such a node again, and then ignores the adopted session.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) adopted: Option<BTreeMap<SessionNumber, NodeId>>,
-    /// The sessions that are in a private room, with that room's `Creation`. Needs `adopted` to be `Some`.
+    /// The sessions that are in a private room, with the number that tells that room from its namesakes. Can
+    /// be encoded only if `adopted` is `Some`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) private_rooms: Option<BTreeMap<SessionNumber, u32>>,
 }
 
-/// The interval between the rounds of a roll call. The rounds of all rooms are aligned, so that they
-/// share one cluster barrier. Unmeasured default.
+/// The interval at which a room asks nodes again whether their sessions are still in it. All rooms ask at the
+/// same moments, so that they share one cluster barrier. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum number of rounds in a roll call. A session that still moves between nodes waits for the next call.
+/// How many times a room asks about a session that is moving between nodes, before it leaves that session to
+/// its next check.
 const ROUNDS_MAX: usize = 60;
 
 /// How long after a merge a room might list the wrong one of two sessions with the same address. This is
@@ -95,7 +97,8 @@ pub(in crate::service) struct Attendance {
 }
 
 impl Attendance {
-    /// Adds one node's answer. Skips an adopted session if the node of its original has `answered` too.
+    /// Adds one node's list of its sessions in the room. Skips an adopted session if the node of the original
+    /// session is in `answered`.
     fn add(&mut self, answer: Attendees, answered: &[NodeId]) {
         let adopted = answer.adopted.unwrap_or_default();
         let private_rooms = answer.private_rooms.unwrap_or_default();
@@ -157,8 +160,8 @@ impl RollCall {
         self.ask_attendance(name, jids).await
     }
 
-    /// Starts a roll call in all rooms of this node, after other nodes had given this node up. A room may
-    /// have ended on their side, and then there is no copy to merge.
+    /// Checks in all rooms of this node whether the occupants' sessions are still in the room. Needed after
+    /// other nodes had given this node up: a room might have ended on their side, leaving no copy to merge.
     pub(in crate::service) fn check_all_rooms(self: &Arc<Self>) {
         if self.is_check_due.swap(true, Ordering::Relaxed) {
             return;
@@ -213,7 +216,7 @@ impl RollCall {
                 continue;
             };
             if let Some(from) = session.stream.adoption() {
-                // skips an adopted session if its original's node is back: that node answers for the client
+                // skips an adopted session if the node of the original session is back: that node answers
                 if members.contains(from.node) {
                     continue;
                 }
@@ -234,7 +237,7 @@ impl RollCall {
         answer
     }
 
-    /// Those of the `disputed` sessions that are no longer in the room, according to their nodes.
+    /// Of the sessions on which two copies of a room differ, returns those that their nodes say have left.
     pub(in crate::service) async fn find_leavers(
         &self,
         theirs: &RoomState,
@@ -253,14 +256,14 @@ impl RollCall {
             !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
         });
         if !listed.is_empty() {
-            // updates the session table, in which `repeat_exit` looks for the other side's adoptions
+            // brings the session table up to date, so that `repeat_exit` finds the other side's adoptions
             self.service.modules.cluster.barrier().await;
         }
         listed
     }
 
-    /// Builds a second exit presence for a session that has left, if the session was resumed or adopted. The
-    /// queue of an adopted copy might have shown the client as an occupant again.
+    /// Builds a second unavailable presence for a resumed or adopted session that has left the room. Older
+    /// presence from the queue of an adopted session might have shown the client as an occupant again.
     pub(in crate::service) fn repeat_exit(
         &self,
         ListedSession { jid, address, .. }: &ListedSession,
@@ -271,9 +274,9 @@ impl RollCall {
         Some(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid.clone()]), exit))
     }
 
-    /// Whether the session `ended` might still exist, because it was reported as ended only after its node
-    /// fell silent. `reporter` is the node that has sent the report: `None` if the report was forwarded, and
-    /// this node if it was retried.
+    /// Whether the session `ended` might still exist, because its end was only presumed when its node fell
+    /// silent. `reporter` is the node that has reported the end: `None` if the report was forwarded, and this
+    /// node if it was retried.
     fn may_be_presumed(&self, ended: SessionRef, reporter: Option<NodeId>) -> bool {
         reporter != Some(ended.owner)
             || ended.owner == self.service.router.me()
@@ -320,7 +323,7 @@ impl RollCall {
                 || self.may_be_presumed(it.session_ref, reporter)
                     && end.stanza.to.as_ref() == Some(&it.address)
         })?;
-        // checks again later by a roll call, because the surviving session might be about to end too
+        // asks the surviving session's node again later, because that session might be about to end too
         self.call_roll(name, vec![from.clone()]);
         let stanza =
             empty_presence(PresenceType::Probe, from.clone(), Some(survivor.address.clone()));
@@ -333,8 +336,7 @@ impl RollCall {
         entries.iter().filter(|entry| *entry.row.jid == *jid.as_str()).map(session_ref).collect()
     }
 
-    /// The addresses for which the session table does not have exactly the session that the room has
-    /// recorded.
+    /// The addresses for which the session table does not have exactly the session that the room lists.
     pub(in crate::service) fn unconfirmed_sessions(&self, name: &BareJid) -> Vec<Jid> {
         let audience = self.service.read_room(name, RoomState::audience).unwrap_or_default();
         let unconfirmed = audience.iter().filter(|one| {
@@ -362,7 +364,7 @@ impl RollCall {
         });
     }
 
-    /// Runs one round of a roll call. Returns the addresses that need another round.
+    /// Tells the nodes of the sessions in `open` that the room lists them. Returns those to try again.
     async fn call_round(&self, name: &BareJid, mut open: Vec<Jid>) -> Vec<Jid> {
         let cluster = &self.service.modules.cluster;
         let mut by_node: BTreeMap<NodeId, Vec<ListedSession>> = BTreeMap::new();

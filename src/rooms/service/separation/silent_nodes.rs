@@ -46,19 +46,20 @@ use crate::service::separation::awaited::{
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// For this long after a node falls silent, any room might be running there. Afterwards, this is assumed only
-/// of rooms whose home node or backup node it was. Otherwise one dead host would keep the occupants of every
-/// lost room waiting. Unmeasured default.
+/// For this long after a node falls silent, any room is assumed to be possibly running there; afterwards,
+/// only the rooms whose home node or backup node it was. Without this limit, one dead host would keep the
+/// occupants of every lost room waiting. Unmeasured default.
 const ANY_ROOM_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// How often this node checks whether a silent node was removed from the cluster. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A session that a stand-in readmits is sent the archived messages up to this age, which covers a standstill
-/// of its node. It gets older messages when the silent nodes are back. Unmeasured default.
+/// When a room whose nodes are silent is loaded from disk, each readmitted session gets the archived messages
+/// up to this age, which covers a standstill of the session's node. It gets older messages when the silent
+/// nodes are back. Unmeasured default.
 const UNDELIVERED_SECONDS_MAX: u64 = 60;
 
-/// The id of a probe by which a session's node tells a room that it no longer waits for the silent nodes.
+/// The id of a presence probe that tells a room that the sender's node has stopped waiting for silent nodes.
 const GIVEN_UP_ID: &str = "jabiru-nodes-given-up";
 
 /// The id of a probe from a session that was adopted from a silent node. The id tells the room of the
@@ -101,7 +102,7 @@ struct SilentNodes {
     is_watched: bool,
     /// Whether a node was given up, and the rooms have not been told yet.
     has_lost_one: bool,
-    /// The oldest node that this node has asked for its records of awaited sessions (`INHERIT`).
+    /// The oldest node that this node has asked which sessions of silent nodes the rooms wait for.
     inherited_from: Option<NodeId>,
 }
 
@@ -170,7 +171,8 @@ impl Separations {
         self.review_silent_nodes(now);
     }
 
-    /// Starts to fetch the `awaited` records from the oldest node, unless it or an older one was asked.
+    /// Starts to ask the oldest node which lost sessions the rooms wait for. Does nothing if this node has
+    /// already asked that node or an older one.
     fn inherit_awaited(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         let asked = silent.inherited_from.unwrap_or(now.me());
@@ -200,8 +202,8 @@ impl Separations {
         if silent_nodes.is_empty() {
             return;
         }
-        // Marks the recorded occupants as changed on this node too (`occupant_lists`). The nodes that saw
-        // them leave might all restart before the clients' lists are corrected.
+        // Records that the presence of these occupants has changed, so that clients' lists get corrected
+        // later (`occupant_lists`). The nodes that saw the occupants leave might all restart before that.
         for address in records.iter().flat_map(|(_, record)| record.addresses()) {
             self.service.router.presence.note_change(address);
         }
@@ -253,7 +255,7 @@ impl Separations {
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         for back in silent.nodes.iter().filter(|it| it.members.is_none() && now.contains(it.id)) {
-            // marks the occupants for `occupant_lists`: all nodes that saw them leave might have restarted
+            // has clients' lists of occupants corrected: the nodes that saw the exits might have restarted
             for (_, record) in silent.awaited.records_of(|node| node == back.id) {
                 record
                     .addresses()
@@ -291,8 +293,9 @@ impl Separations {
         is_new || self.silent_nodes.lock().may_have(room, &now)
     }
 
-    /// Readmits the sender of `input` if the room is a stand-in, and the sender's session counts itself as an
-    /// occupant. Returns `true` if the sender has to wait instead. Must run in the room's queue.
+    /// If the room was loaded from disk because its nodes are silent, readmits the sender of `input`,
+    /// provided that its session counts itself as an occupant. Returns `true` if the sender has to wait
+    /// instead. Must run in the room's queue.
     pub(in crate::service) async fn recall_or_wait(
         &self,
         name: &BareJid,
@@ -349,8 +352,9 @@ impl Separations {
         false
     }
 
-    /// Makes the room await a session on a silent node, where the client might still be connected. Acts only
-    /// if `input` reports that the session was adopted, or that it or its adopted copy has ended.
+    /// Makes the room wait for the return of a session on a silent node, where the client might still be
+    /// connected. Acts only if `input` reports that the session was adopted, or that it or the adopted
+    /// session has ended.
     pub(in crate::service) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
@@ -405,8 +409,8 @@ impl Separations {
         }
     }
 
-    /// Adds the room's present and recent occupants to its `awaited` record, because clients on silent nodes
-    /// might still show them. Runs once for each change of cluster members, or if the record is gone.
+    /// Tells all nodes the room's present and recent occupants, because clients on silent nodes might still
+    /// show them. Runs once for each change of the cluster's nodes, or if no lost session is recorded.
     fn note_listed(&self, name: &BareJid) {
         let now = Some(self.service.modules.cluster.members());
         let is_new = self.service.replicas.update(name.as_str(), |home| {
@@ -432,8 +436,7 @@ impl Separations {
         self.change_awaited(name, AwaitedChange::Kept(kept.flatten()));
     }
 
-    /// Updates a room's `awaited` record after `step`. `is_unloaded` says that the step leaves the room
-    /// unused.
+    /// Updates the record of the room's lost sessions after `step`. `is_unloaded`: the room is now unused.
     pub(in crate::service) fn note_step(&self, name: &BareJid, step: &RoomStep, is_unloaded: bool) {
         let is_recorded = || self.silent_nodes.lock().awaited.knows(name);
         if !step.removed.is_empty() && is_recorded() {
@@ -458,15 +461,14 @@ impl Separations {
         } else if has(|it| matches!(it, RoomChange::Occupant(_)))
             && self.service.read_room(name, is_temporary) == Some(true)
         {
-            // Sends the room's record to all nodes again. The entering session's node might have an outdated
-            // record, from a former room of this name.
+            // Sends the room's occupants and state to all nodes again. An entering session's node might still
+            // have those of a former room of this name.
             self.note_listed(name);
         }
     }
 
-    /// Removes the sessions and the affiliations of ended accounts from this node's records. Otherwise a
-    /// temporary room that is restored from a record would give the affiliations to new accounts of these
-    /// names.
+    /// Removes ended accounts from this node's records of lost sessions and their rooms. Otherwise a restored
+    /// temporary room would give their affiliations to new accounts of these names.
     pub(in crate::service) fn end_recorded_accounts(
         &self,
         ended: &EndedAccounts,
@@ -480,7 +482,7 @@ impl Separations {
             );
             for (room, jid) in silent.awaited.sessions() {
                 let account = jid.bare();
-                // skips guests, because a guest counts as ended even while its node is only silent
+                // skips anonymous accounts, which count as ended even while their node is only silent
                 if ended.contains(&account) && !is_guest(account.as_str()) {
                     named.insert(account);
                     sessions.push((room.clone(), jid.clone()));
@@ -492,7 +494,7 @@ impl Separations {
             self.silent_nodes.lock().awaited.end_affiliations(&unused);
         }
         for (room, jid) in sessions.into_iter().filter(|(_, jid)| unused.contains(&jid.bare())) {
-            // tells all nodes, because they might still receive a record of the session as lost
+            // tells all nodes, because a report that the session is lost might still be on its way to them
             self.change_awaited(&room, AwaitedChange::Removed(vec![jid]));
         }
         Ok(())
@@ -503,7 +505,7 @@ impl Separations {
         silent.awaited.awaits(name, |node| silent.contains(node))
     }
 
-    /// If a private room of this name awaits a lost session, returns that room's founder.
+    /// If a private room of this name waits for the return of a lost session, returns that room's founder.
     pub(in crate::service) fn awaited_private_founder(&self, name: &BareJid) -> Option<u32> {
         self.silent_nodes.lock().awaited.private_founder(name)
     }
@@ -535,13 +537,13 @@ impl Separations {
         silent.awaited.take(&room, &nodes)
     }
 
-    /// Collects the awaited sessions that are within reach again, and still count themselves as occupants.
+    /// Collects the room's lost sessions that are reachable again and still count themselves as occupants.
     async fn collect_returning(&self, name: &BareJid) -> Awaited {
         let cluster = &self.service.modules.cluster;
         let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
-        // A stand-in of a temporary or password-protected room cannot readmit sessions by itself. It also
-        // collects those that were adopted, because the room's copy that has seen the adoptions is out of
-        // reach.
+        // A temporary or password-protected room that was loaded in place of one on silent nodes cannot
+        // readmit sessions by itself. So it also asks for the sessions that were adopted, because the copy of
+        // the room that has seen the adoptions is out of reach.
         let with_adopted = self.service.read_room(name, |state| {
             let settings = &state.stored.settings;
             state.home.is_stand_in && !(settings.is_persistent && settings.password.is_empty())
@@ -581,8 +583,8 @@ impl Separations {
         back
     }
 
-    /// Takes back the sessions that were removed with a silent node, and are within reach again. A temporary
-    /// room that has ended without them goes on. Must run in the room's queue, after its copies are merged.
+    /// Readmits the sessions that were removed with a silent node, and are reachable again. Restores a
+    /// temporary room that has ended meanwhile. Must run in the room's queue, after its copies are merged.
     pub(super) async fn take_back_lost(&self, name: &BareJid) -> Option<()> {
         let back = self.collect_returning(name).await;
         if back.lost.is_empty() {
@@ -606,7 +608,7 @@ impl Separations {
         }
         if let Some(vacant) = vacant {
             self.service.update_room(name, |state| {
-                // the step numbers in the restored history belong to the room that had ended
+                // resets the step numbers in the restored history: the room now counts its steps anew
                 state.history.iter_mut().for_each(|past| past.step = 0);
                 if !state.exists() {
                     vacant.restore(state);
@@ -623,8 +625,9 @@ impl Separations {
     async fn take_back(&self, name: &BareJid, lost: LostSession) -> Option<()> {
         let session = lost.occupant.sessions.first()?.clone();
         let rows = self.service.modules.durable.load(name.as_str()).await.ok()?;
-        // a recalled session also gets the latest messages: they might have been in transit when the room's
-        // home node and backup node fell silent, and no other node resends them
+        // A session that a room readmits after being loaded from disk also gets the latest messages. They
+        // might have been in transit when both of the room's nodes fell silent, and no other node resends
+        // them.
         let now = self.service.modules.durable.cluster_time_millis() / 1_000;
         let loaded_since = (session.is_recalled()
             && self.service.history_checks.catches_up(name)(&session.jid))
@@ -635,7 +638,7 @@ impl Separations {
             Some((readmit(state, lost, DedupId::random())?, missed))
         })??;
         self.service.carry_out_step(name, step).await;
-        // if the address has another session by now, checks by a roll call that it has not left the room
+        // if the address has another session by now, asks that session's node whether it is still in the room
         if self.service.roll_call.sessions_with(&session.jid) != session.session_ref.as_slice() {
             self.service.roll_call.call_roll(name, vec![session.jid.clone()]);
         }
@@ -643,8 +646,8 @@ impl Separations {
             missed.retain(|it| matches!(it, RoomOutput::Stanza(_, past) if !has_stanza_id(past)));
         }
         self.service.history_checks.send_from_history(name, missed).await;
-        // Sends the subject, because catching up does not. Skips a session that a stand-in has readmitted: it
-        // might know a later subject than the stand-in has read from disk.
+        // Sends the subject, because catching up does not. Skips a session that was readmitted after the room
+        // was loaded from disk: the session might know a later subject than the disk had.
         let subject = self.service.read_room(name, |state| state.stored.subject.clone())?;
         if !subject.is_empty() && !session.is_recalled() {
             let to = RoomRecipients::Addresses(vec![session.jid]);
@@ -656,8 +659,8 @@ impl Separations {
         Some(())
     }
 
-    /// Tells the sessions that a stand-in has readmitted that they have left. Their clients show occupants
-    /// that no node knows any more, and only a new entry corrects those lists.
+    /// Removes the sessions that the room has readmitted after it was loaded from disk, and tells them so.
+    /// Their clients show occupants that no node knows any more, and only entering again corrects that.
     async fn dismiss_recalled(&self, name: &BareJid) {
         let dismiss = |state: &mut RoomState| {
             let mut recalled = Vec::<SessionRef>::new();

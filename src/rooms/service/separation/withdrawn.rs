@@ -9,7 +9,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::service::MucService;
 
-/// Returns the node that has sent the stanza of `token`, if it would resend it elsewhere on losing this node.
+/// Returns the node from which the stanza of `token` came, if it would resend it after losing this node.
 pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
     match token.duty() {
         Some(Duty::Ack(ack_duty, _)) if !ack_duty.is_released() => Some(ack_duty.from()),
@@ -18,8 +18,8 @@ pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
 }
 
 impl MucService {
-    /// Whether the stanza of the running job was withdrawn. After a standstill, first waits for the other
-    /// nodes to report whether they had given this node up. `keeper` is the result of [`keeper_of`].
+    /// Whether other nodes have taken over `stanza` during a standstill of this node. First waits for them to
+    /// report whether they had given this node up. `keeper` is the node that would resend the stanza.
     pub(in crate::service) async fn is_withdrawn(
         &self,
         stanza: &Stanza,
@@ -45,9 +45,9 @@ impl MucService {
         is_withdrawn
     }
 
-    /// Whether `stanza` is a request to a room from a client that has moved to one of `given_up_by` during
-    /// this node's absence. Such a client has repeated the request or has got an error. Any other client
-    /// still waits for the answer.
+    /// Whether `stanza` is a request to a room from a client that has moved to one of the nodes `given_up_by`
+    /// while this node was absent. Such a client has repeated the request or has got an error. Any other
+    /// client still waits for the answer.
     async fn has_requester_moved(&self, stanza: &Stanza, given_up_by: &[NodeId]) -> bool {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
         let is_of_client = from.resource().is_some() && self.modules.serves(from.domain());
