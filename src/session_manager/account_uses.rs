@@ -27,11 +27,11 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::sessions::SessionRegistry;
 
-/// A time at which the account was used. All times here are milliseconds since 1970.
+/// When the account was last used, such as for a login. All times here are milliseconds since 1970.
 pub(super) const USES: OwnerTable<(), u64> = OwnerTable::of_accounts(96, "last uses");
 
-/// The time since which all nodes record uses. Backups leave this row out: a restored backup lacks the uses
-/// that came after it, so its record must not count as complete.
+/// Since when all nodes record the uses of accounts. Backups leave this row out: a restored backup lacks the
+/// later uses, so active accounts would seem unused.
 pub(super) const RECORDED_SINCE: GlobalTable<(), u64> =
     GlobalTable::global(139, "start of the record of uses").with_backup(BackupPolicy::Excluded);
 
@@ -41,20 +41,21 @@ const UNSTORED: Service<String, (u64, u64)> =
 
 // Unmeasured defaults.
 
-/// A new use is stored at once only if the stored use is at least this old. The other uses are stored at this
-/// interval. So after a node has ended, a stored time can be too early by at most twice this value.
+/// An account's time of last use is stored at once only if the stored time is at least this old, and
+/// otherwise at this interval. So after a node has ended, a stored time can be too early by at most twice
+/// this value.
 const PRECISION_MILLIS: u64 = 6 * 3_600_000;
-/// Interval between checks for new uses.
+/// Interval between checks for accounts that were newly used.
 const TICK: Duration = Duration::from_secs(1);
 /// How long a node runs before it writes [`RECORDED_SINCE`]. A node that has not met the other nodes yet
 /// might otherwise overwrite an earlier time that one of them has written.
 const SETTLING_TIME: Duration = Duration::from_secs(600);
-/// If more uses than this are in memory, each new use is stored at once.
+/// If more accounts than this have an unstored time of last use, each new time is stored at once.
 const UNSTORED_MAX: usize = 100_000;
-/// Maximum number of uses that are written to the store in parallel.
+/// Maximum number of accounts whose times of last use are written to the store in parallel.
 const PARALLEL_MAX: usize = 32;
 
-/// The record of uses.
+/// Records when each account was last used, so that unused accounts can be deleted.
 #[derive(Debug)]
 pub struct AccountUses {
     durable: Arc<DurableTables>,
@@ -62,12 +63,12 @@ pub struct AccountUses {
     unstored: DashMap<String, u64>,
     /// The accounts in `unstored` that were used since the last tick.
     fresh: DashSet<String>,
-    /// When this node began to record uses.
+    /// When this node began to record the uses of accounts.
     started: Instant,
 }
 
 impl AccountUses {
-    /// Creates the record, and begins to answer other nodes. The caller must then start [`Self::run`].
+    /// Begins to answer other nodes' queries for unstored uses. The caller must then start [`Self::run`].
     pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
         let started = Instant::now();
         let uses =
@@ -96,7 +97,7 @@ impl AccountUses {
         Ok(noted.max(self.stored(account)?))
     }
 
-    /// Returns the time since which uses have been recorded, in milliseconds since 1970.
+    /// Returns the time since which the uses of accounts have been recorded, in milliseconds since 1970.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -126,15 +127,14 @@ impl AccountUses {
             last = last.max(noted);
             last_start = last_start.max(started);
         }
-        // a node forgets a use once it is stored, but the stored row may not have reached this node's disk
-        // yet
+        // other nodes report only unstored uses, and a stored one might not be on this node's disk yet
         self.durable.flush().await;
         let stored = self.stored_or_created(account).await?;
         let forgotten = stored.saturating_add(2 * PRECISION_MILLIS).min(last_start);
         Ok(last.max(stored).max(forgotten) < cutoff)
     }
 
-    /// Writes the noted uses to the store, in a loop that runs as long as the server.
+    /// Writes the accounts' times of last use to the store, in a loop that runs as long as the server.
     pub async fn run(self: Arc<Self>, accounts: Arc<AccountStore>, sessions: Arc<SessionRegistry>) {
         let mut swept = Instant::now();
         loop {
@@ -206,7 +206,7 @@ impl AccountUses {
         {
             return Ok(());
         }
-        // limit the time: if this node's clock is ahead, a start in the future would postpone all purges
+        // cap the time: if this node's clock is ahead, a future time would delay deleting unused accounts
         let time = self.time_of(self.started).min(self.durable.deletion_time_millis());
         self.durable.change([RECORDED_SINCE.put(&(), &time)]).await.map(drop)
     }
@@ -221,8 +221,8 @@ impl AccountUses {
         Ok(online.max(rows.get(&USES, &())?))
     }
 
-    /// Returns the time of the account's last stored use, or of its creation if that is later. The creation
-    /// counts because an imported account has only its last activity, and might have been used since then.
+    /// Returns the time of the account's last stored use, or of its creation if that is later. An imported
+    /// account counts as used at its creation, because its imported last activity can be out of date.
     async fn stored_or_created(&self, account: &str) -> Result<u64, StoreError> {
         let incarnation = self.durable.load(account).await?.incarnation()?;
         let created = incarnation.map(|incarnation| incarnation.created_millis());

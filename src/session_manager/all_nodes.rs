@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::dedup::DedupId;
 use crate::session::{SessionNumber, SessionRef};
 
-/// Asks a node to close the sessions of a JID. The answer is the number of closed sessions. The removal of an
-/// account is announced with the same topic number (`router/accounts/removal/announcement`).
+/// Asks a node to close the sessions of a JID. The answer is the number of closed sessions. The same service
+/// number is also used to announce the removal of an account (`router/accounts/removal/announcement`).
 pub const KICK: Service<String, u64> =
     Service::new(13, "end of sessions", Codec::TEXT, COUNT).deadline(ANSWER_TIME_MAX);
 

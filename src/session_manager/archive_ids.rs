@@ -1,4 +1,4 @@
-//! Lets the server event that reports a message wait for the ids that archives give to that message.
+//! Lets the webhook event that reports a message wait for the ids that archives give to that message.
 
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::watch;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ArchiveIdSender(watch::Sender<Option<String>>);
 
-/// A handle with which an event waits for a message's id in one archive.
+/// A handle with which a webhook event waits for a message's id in one archive.
 #[derive(Debug, Clone)]
 pub struct AwaitedArchiveId(watch::Receiver<Option<String>>);
 
@@ -17,7 +17,7 @@ pub struct AwaitedArchiveId(watch::Receiver<Option<String>>);
 pub struct AwaitedArchiveIds(Vec<(BareJid, AwaitedArchiveId)>);
 
 impl ArchiveIdSender {
-    /// Whether an event waits for the id.
+    /// Whether a webhook event waits for the message's archive id.
     pub fn is_awaited(&self) -> bool {
         !self.0.is_closed()
     }

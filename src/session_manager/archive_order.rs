@@ -22,8 +22,8 @@ const AGE_MICROS_MAX: u64 = 1 << 42;
 pub(super) enum Source {
     /// In the queue of another session. The order of that queue is right even for unarchived messages.
     Queue,
-    /// In the later part of another session's queue, which can arrive before the earlier part. Several such
-    /// parts are sorted by this value: the bind stamp of the session to which the part was addressed.
+    /// In another session's queue, after stanzas that are still missing. Several such parts of queues are
+    /// sorted by this value: the bind stamp of the session to which the part was addressed.
     BehindGap(u64),
     Archive,
 }
@@ -89,7 +89,7 @@ fn restore_from(
     items: &mut Vec<OutboxItem<DeliveryToken>>,
     first_order: &[usize],
 ) -> Option<Vec<usize>> {
-    // for each archive, the times and indexes of the messages that keep their places
+    // for each archive, the times and indexes of the messages that are already in order
     let mut staying: HashMap<&[u8], Vec<(u64, usize)>> = HashMap::new();
     let mut keys: Vec<(usize, u64, usize)> = Vec::with_capacity(items.len());
     for (index, item) in first_order.iter().filter_map(|former| items.get(*former)).enumerate() {

@@ -51,9 +51,9 @@ const RESENT_MAX: u64 = 8_192;
 /// Prefix of the id of the ping that follows `<resumed/>`.
 const QUESTION_PREFIX: &str = "resumed-";
 
-/// Copies the count of a client's stanzas to the session's backup node.
+/// Sends the server's count (how many stanzas the client need not send again) to the session's backup node.
 pub trait CountMirror: Send + Sync {
-    /// [`ClientTokens::mirrorable_count`] may have grown.
+    /// Called when [`ClientTokens::mirrorable_count`] might have grown.
     fn count_changed(&self);
 }
 
@@ -83,7 +83,7 @@ pub struct CountedClient {
     pub jid: FullJid,
     /// The `xml:lang` of the client's stream.
     pub lang: Option<Box<str>>,
-    /// Passes abandoned messages to the router, which routes them again.
+    /// Passes messages whose delivery tokens were dropped to the router, which routes them again.
     pub recovery: RecoverySender,
 }
 
@@ -106,19 +106,19 @@ struct StanzaCounts {
     is_requested: bool,
     /// How many of the client's requests for an acknowledgement wait for their answers.
     unanswered_count: u8,
-    /// All stanzas up to this number have had their effect on the session.
+    /// All stanzas up to this number have been passed to the router.
     processed: u64,
     /// The stanzas, by number, whose effects only this node has so far. The count that is sent to the backup
     /// node stops before the first of them.
     held: BTreeSet<u64>,
-    /// The count that the backup node has. `None` if the session has no backup node.
+    /// The server's count as the backup node has it. `None` if the session has no backup node.
     mirrored: Option<u64>,
-    /// The count that this node could acknowledge when the fork began ([`ClientTokens::note_fork`]).
+    /// How many stanzas this node could acknowledge when the stream forked ([`ClientTokens::note_fork`]).
     at_fork: Option<u64>,
     resending: Option<Resending>,
     /// The number of the first stanza that is never acknowledged: see [`ClientTokens::last_count`].
     first_excluded: Option<u64>,
-    /// Dropped when all stanzas are safe.
+    /// Dropped when all stanzas are safe, which wakes `ClientTokens::wait_until_safe`.
     on_all_safe: Option<oneshot::Sender<()>>,
 }
 
@@ -127,8 +127,8 @@ struct StanzaCounts {
 struct Resending {
     /// The number of the last stanza that might be a repetition.
     last: u64,
-    /// The random part of the id of the ping that follows `<resumed/>`. Only the answer with this id ends the
-    /// repetitions: the client might also repeat its answers to earlier pings.
+    /// The random part of the id of the ping that follows `<resumed/>`. Only the answer with this id shows
+    /// that the client has finished resending: it might also repeat its answers to earlier pings.
     question: u64,
     /// Whether the ping has yet to be sent.
     is_deferred: bool,
@@ -215,7 +215,7 @@ impl ClientTokens {
         self.acknowledge_if_requested(count);
     }
 
-    /// Notes that all stanzas so far were passed to the router.
+    /// Notes that all stanzas that the client has sent so far were passed to the router.
     pub fn note_processed(&self) {
         let mut count = self.lock();
         let before = count.mirrorable();
@@ -245,7 +245,7 @@ impl ClientTokens {
         }
         let mut count = self.lock();
         let number = count.received;
-        // a stanza that is already in the count cannot be held, because the count must never go back
+        // too late if the backup node's count might already include the stanza: that count must never go back
         if number <= count.processed || !count.held.insert(number) {
             return Transit::default();
         }
@@ -277,8 +277,8 @@ impl ClientTokens {
         count.at_fork = count.at_fork.map(|_| 0);
     }
 
-    /// Whether the client has sent stanzas beyond the count at the fork. If so, the counts of this node and
-    /// of the silent node can differ.
+    /// Whether the client has sent more stanzas than this node could acknowledge when the stream forked. If
+    /// so, the counts of this node and of the silent node can differ.
     pub fn has_passed_fork(&self) -> bool {
         let count = self.lock();
         count.at_fork.is_some_and(|at_fork| count.received > at_fork)
@@ -300,7 +300,7 @@ impl ClientTokens {
 
     /// Returns the count for the stream's last acknowledgement. If a message was refused with a temporary
     /// error that could not reach the client, the count stops before it, so that the client sends it again.
-    /// Stanzas received after [`Self::close`] are left out too: a room would refuse them unnoticed.
+    /// Stanzas received after [`Self::close`] are left out too: a room's error for them would be lost.
     pub fn last_count(&self) -> u32 {
         to_wire_count(self.lock().taken())
     }
@@ -337,7 +337,7 @@ impl ClientTokens {
         }
     }
 
-    /// Returns the id of the postponed ping. Later calls return `None`.
+    /// Returns the id of the ping that [`Self::defer_question`] has postponed. Later calls return `None`.
     pub fn take_deferred_question(&self) -> Option<String> {
         let mut count = self.lock();
         let Resending { question, is_deferred, .. } = count.resending.as_mut()?;
@@ -345,7 +345,7 @@ impl ClientTokens {
     }
 
     /// Notes that the client's latest stanza answers the request `id`. If that request is the ping that
-    /// follows `<resumed/>`, later stanzas are not repetitions.
+    /// follows `<resumed/>`, the client has finished resending its old stanzas.
     pub fn note_answer(&self, id: &str) {
         let Some(question) = id.strip_prefix(QUESTION_PREFIX) else { return };
         let mut count = self.lock();
@@ -357,7 +357,7 @@ impl ClientTokens {
         }
     }
 
-    /// Whether further repetitions might still come from the client.
+    /// Whether the resumed client might still resend stanzas that the server has already handled.
     pub fn expects_repetitions(&self) -> bool {
         let count = self.lock();
         count.resending.as_ref().is_some_and(|resending| count.received < resending.last)
@@ -403,8 +403,8 @@ impl ClientTokens {
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
         let (number, is_repeated) = {
             let mut count = self.lock();
-            // Possible repetitions take a slower route, which a new message must not overtake. So messages
-            // count as repetitions until all earlier stanzas are safe.
+            // A message that might be a repetition is first looked up in the archives, and a new message must
+            // not overtake it. So new messages are treated alike until all earlier stanzas are safe.
             let (received, is_idle) = (count.received, count.safe == count.received);
             count.resending.take_if(|resending| is_idle && resending.last <= received);
             count.received += 1;
@@ -422,8 +422,7 @@ impl ClientTokens {
         }
     }
 
-    /// Counts a presence or an IQ. Such a stanza is safe at once, because it has no purpose after the
-    /// session.
+    /// Counts a presence or an IQ. It is safe at once, because it has no purpose after the session.
     pub fn count_other(&self) {
         let number = {
             let mut count = self.lock();
@@ -485,8 +484,8 @@ impl ClientTokens {
         (count.unanswered_count > 0).then(|| self.answer_requests(count))
     }
 
-    /// Returns the count for the answer to the client's latest request. Each earlier request that waits
-    /// gets the same answer here, because clients may count the answers (XEP-0198 §4).
+    /// Returns the count with which to answer the client's latest `<r/>`. Sends the same answer for each
+    /// earlier `<r/>` that still waits, because clients may count the answers (XEP-0198 §4).
     fn answer_requests(&self, mut count: MutexGuard<'_, StanzaCounts>) -> u32 {
         let earlier_count = count.unanswered_count.saturating_sub(1);
         let h = count.acknowledge();
@@ -582,7 +581,7 @@ impl ClientToken {
         self
     }
 
-    /// Sets the message that is routed again if the token is abandoned. Its deduplication id stays.
+    /// Sets the message that is routed again if the token is dropped. Its deduplication id stays.
     pub fn replace_message(&mut self, message: Bytes) {
         self.message = message;
     }

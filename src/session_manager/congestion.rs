@@ -37,8 +37,8 @@ use crate::csi::CarbonOriginal;
 use crate::per_domain::DomainSet;
 use crate::session::{SessionNumber, SessionRef};
 
-/// Tells a node to slow down or release one of its clients. A lost notice does no harm: the sender's
-/// wait expires, or the notice is repeated.
+/// Tells a node to slow down or release one of its clients. A lost notice does no harm: the slowing expires,
+/// or the notice is repeated.
 const SESSION_NOTICE: Service<SessionThrottleNotice, ()> =
     Service::new(17, "slowing of clients", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -46,53 +46,53 @@ const SESSION_NOTICE: Service<SessionThrottleNotice, ()> =
 const DOMAIN_NOTICE: Service<DomainThrottleNotice, ()> =
     Service::new(50, "slowing of domains", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Interval between checks of whether an outbox is still crowded. This is an unmeasured default.
+/// Interval between checks of whether an outbox is still over half full. This is an unmeasured default.
 ///
-/// The interval must be short, because senders are released only at a check. A fast recipient can
-/// drain half an outbox between two checks, and is then idle until the senders are released.
+/// The interval must be short, because slowed senders return to full speed only at a check. A fast recipient
+/// can drain half an outbox between two checks, and is then idle until the next one.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval between checks of a crowded outbox whose client has stopped reading.
+/// Interval between checks of an over half-full outbox whose client has stopped reading.
 const STALLED_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If a client reads nothing from its crowded outbox for this long, the senders are released, even
-/// though they may then overflow the outbox. This is an unmeasured default. It gives even a slow
-/// client (17 kB/s) enough time to read a stanza of the maximum size.
+/// If a client reads nothing from its over half-full outbox for this long, senders are no longer slowed, even
+/// though they may then overflow the outbox. This is an unmeasured default. It gives even a slow client (17
+/// kB/s) enough time to read a stanza of the maximum size.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How long one notice makes a sender wait. To extend the wait, the recipient's node repeats the
-/// notice every [`NOTICE_INTERVAL`]. If that node is lost, the wait expires by itself. The value is
-/// several times the interval, because a notice may be late.
+/// How long a sender is slowed after one notice to its node. To extend this time, the recipient's node
+/// repeats the notice every [`NOTICE_INTERVAL`]. If that node is lost, the slowing ends by itself. The value
+/// is several times the interval, because a notice may be late.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// How often the node of a waiting sender is notified again that the sender must wait.
+/// How often the node of a slowed sender is told again to read slowly from that sender.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Interval between two reads from a slowed client.
 ///
-/// The client is slowed because one recipient's outbox is crowded. But the client's
-/// acknowledgements and its stanzas for other recipients must still get through, so reading does
-/// not stop completely. At 8 KiB per read, the client can send 32 kB a second. The free half of the
-/// crowded outbox can absorb that much until the senders are released.
+/// The client is slowed because one recipient's outbox is over half full. But the client's acknowledgements
+/// and its stanzas for other recipients must still get through, so reading does not stop completely. At 8 KiB
+/// per read, the client can send 32 kB a second. The free half of the outbox can absorb that much for as long
+/// as senders are slowed.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
-/// slowed. Slowing them would gain little: if so many senders share one outbox, the average sender
-/// can have added only a little.
+/// Maximum number of senders that are tracked for one over half-full outbox. Further senders are not slowed.
+/// Slowing them would gain little: if so many senders share one outbox, the average sender can have added
+/// only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// Divisor for the free space of a crowded outbox: all senders together may fill 1 / `SHARE` of it.
-/// This is an unmeasured default.
+/// When an outbox is over half full, all senders together may fill 1 / `SHARE` of its free space. This is an
+/// unmeasured default.
 ///
-/// That amount is divided equally among the senders, and a sender that exceeds its part must wait.
-/// The remaining space is for stanzas that are already on their way from other nodes.
+/// That amount is divided equally among the senders, and a sender that exceeds its part is slowed. The
+/// remaining space is for stanzas that are already on their way from other nodes.
 const SHARE: usize = 4;
 
-/// Number of bytes that each sender may add to a crowded outbox without having to wait, even if the
-/// outbox is nearly full. So a short message or a picture does not slow its sender down.
+/// Number of bytes that each sender may add to an outbox without being slowed, even if the outbox is nearly
+/// full. So a short message or a picture does not slow its sender down.
 const FREE_BYTES: usize = 64 << 10;
 
-/// The crowded outboxes of this node, and the clients of this node that must wait.
+/// Tracks this node's outboxes that are over half full ("crowded"), and its clients that are read slowly.
 #[derive(Debug)]
 pub struct Congestion {
     /// Sends requests to the other nodes.
@@ -100,31 +100,28 @@ pub struct Congestion {
     /// The domains of this server's accounts and rooms. A client from these domains is slowed individually,
     /// and a room never. If a sender is from any other domain, that whole domain is slowed.
     own_domains: DomainSet,
-    /// For each crowded outbox, the senders that are filling it. The key is the number of the
-    /// session or server link that owns the outbox. Sessions and links never share a number.
+    /// For each over half-full outbox, the senders that are filling it. The key is the number of the session
+    /// or server link that owns the outbox. Sessions and links never share a number.
     crowded_outboxes: DashMap<u64, Arc<OutboxSenders>, DefaultHashBuilder>,
     throttled: DashMap<SessionNumber, ThrottledClient, DefaultHashBuilder>,
-    /// Number of clients of this node that must wait. It is usually 0, and then a client can be read without
-    /// a lookup in `throttled`.
+    /// Number of this node's slowed clients. It is usually 0, and then a client can be read without a lookup
+    /// in `throttled`.
     throttled_count: AtomicUsize,
     /// Servers and components that are read slowly.
     pub throttled_domains: Arc<ThrottledDomains>,
-    /// Lock that keeps notices in order. It is held from the decision to slow or release a client
-    /// or domain until the notice is sent. Without the lock, a notice to release could overtake an
-    /// earlier notice to wait. The client or domain would then needlessly wait for
-    /// [`WAIT_TIME_MAX`].
+    /// Held from the decision to start or stop slowing a client or domain until the nodes are notified.
+    /// Otherwise a notice to stop could overtake an earlier notice to start, and the client or domain would
+    /// needlessly be slowed for [`WAIT_TIME_MAX`].
     ///
-    /// The periodic repetitions of a notice need no lock. They are sent by the task that also
-    /// releases the senders, so they cannot be reordered with a release.
+    /// The periodic repetitions of a notice need no lock: their task also sends the notice to stop.
     notice_order: Mutex<()>,
 }
 
-/// A client that must wait, because the client sends too much to a recipient with a crowded outbox.
+/// A client that is read slowly, because it sends too much to a recipient whose outbox is over half full.
 #[derive(Debug)]
 struct ThrottledClient {
     until: Instant,
-    /// Time of the last read from the client since the wait began. A waiting client is still read once per
-    /// `READ_INTERVAL`.
+    /// Time of the last read from the client since it was slowed. It is read once per `READ_INTERVAL`.
     last_read: Option<Instant>,
 }
 
@@ -146,20 +143,20 @@ impl std::fmt::Display for StanzaSource {
     }
 }
 
-/// The senders whose stanzas were added to an outbox since it became crowded.
+/// The senders whose stanzas were added to an outbox since it became over half full.
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
     /// Whether no sender is slowed for this outbox. Set while the recipient has read nothing for
-    /// `STALL_TIME_MAX`. Also set for good once the outbox is no longer crowded, because the task that would
-    /// release a sender has then ended.
+    /// `STALL_TIME_MAX`. Also set for good once the outbox is at most half full, because no task would then
+    /// stop the slowing.
     is_stalled: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct SenderUsage {
     bytes: usize,
-    /// When the sender's node was last notified that the sender must wait. `None` before the first notice.
+    /// When the sender's node was last told to slow the sender. `None` before the first notice.
     last_notice: Option<Instant>,
 }
 
@@ -181,8 +178,8 @@ struct DomainThrottleNotice {
 }
 
 impl OutboxSenders {
-    /// Records that `sender` has added `bytes` to the outbox, in which `free_bytes` are still free.
-    /// Returns `true` if the caller should now send a notice that the sender must wait.
+    /// Records that `sender` has added `bytes` to the outbox, in which `free_bytes` are still free. Returns
+    /// `true` if the caller should now tell the sender's node to slow the sender.
     fn count_bytes(
         &self,
         sender: StanzaSource,
@@ -208,9 +205,9 @@ impl OutboxSenders {
         waits
     }
 
-    /// Returns the waiting senders whose notice must be repeated, because the last one is older
-    /// than [`NOTICE_INTERVAL`]. Records `now` as the time of their last notice, so the caller must
-    /// send the notices.
+    /// Returns the slowed senders whose notice must be repeated, because the last one is older than
+    /// [`NOTICE_INTERVAL`]. Records `now` as the time of their last notice, so the caller must send the
+    /// notices.
     fn take_due(&self, now: Instant) -> Vec<StanzaSource> {
         let mut senders = self.senders.lock();
         let is_due = |usage: &SenderUsage| {
@@ -226,13 +223,13 @@ impl OutboxSenders {
         .collect()
     }
 
-    /// Whether the sender must wait: [`Self::count_bytes`] has returned `true` for it, and it has
-    /// not been released since.
+    /// Whether the sender is slowed: [`Self::count_bytes`] has returned `true` for it since the last
+    /// `release`.
     fn is_waiting(&self, sender: &StanzaSource) -> bool {
         self.senders.lock().get(sender).is_some_and(|usage| usage.last_notice.is_some())
     }
 
-    /// Removes all senders, and returns those that were notified that they must wait.
+    /// Removes all senders, and returns those that are being slowed.
     fn release(&self) -> Vec<StanzaSource> {
         let senders = std::mem::take(&mut *self.senders.lock());
         senders
@@ -244,7 +241,7 @@ impl OutboxSenders {
 }
 
 impl Congestion {
-    /// Creates the flow control, and starts the task that releases clients whose wait has expired.
+    /// Creates the flow control, and starts the task that ends the slowing of clients when it expires.
     /// `own_domains` are all domains of this server, including those of chat rooms.
     pub fn new(cluster: Arc<Cluster>, own_domains: DomainSet) -> Arc<Self> {
         let (crowded_outboxes, throttled, slowed) =
@@ -266,9 +263,9 @@ impl Congestion {
         congestion
     }
 
-    /// Records that a stanza is added to the crowded outbox `queue`, and slows the sender if
-    /// necessary. Must be called for each stanza that is added while the outbox is crowded.
-    /// `number` identifies the session or server link that owns the outbox.
+    /// Records that a stanza is added to the outbox `queue`, and slows the sender if necessary. Must be
+    /// called for each stanza that is added while the outbox is over half full. `number` identifies the
+    /// session or server link that owns the outbox.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -283,7 +280,7 @@ impl Congestion {
         let senders = self.watch_outbox(number, queue);
         if senders.count_bytes(sender.clone(), stanza.len(), free_bytes, Instant::now()) {
             let _order = self.notice_order.lock();
-            // check again: the sender may have been released meanwhile, because the outbox has drained
+            // check again: the slowing might have ended meanwhile, because the outbox has drained
             if senders.is_waiting(&sender) {
                 debug!(number, %sender, "an outbox is congested; slowing down a sender");
                 self.notify_sender(sender, true);
@@ -291,8 +288,8 @@ impl Congestion {
         }
     }
 
-    /// Returns the client, server or component to slow down if `stanza` fills a crowded outbox. For
-    /// a carbon copy (XEP-0280), this is the sender of the original.
+    /// Returns the client, server or component to slow down if `stanza` fills an outbox. For a carbon copy
+    /// (XEP-0280), this is the sender of the original.
     ///
     /// Returns `None` for IQ responses and error messages, because a client does not choose to send
     /// them. An attacker could otherwise slow down a victim: the attacker sends many requests, and
@@ -319,8 +316,8 @@ impl Congestion {
         Some(StanzaSource::Session(SessionRef { owner: entry.owner, number: entry.number }))
     }
 
-    /// Returns the record of the senders that are filling a crowded outbox. The first call for an
-    /// outbox starts a task that releases the senders once the outbox is no longer crowded.
+    /// Returns the record of the senders that are filling an over half-full outbox. The first call for an
+    /// outbox starts a task that stops slowing these senders once the outbox has drained.
     fn watch_outbox(
         self: &Arc<Self>,
         number: u64,
@@ -366,7 +363,7 @@ impl Congestion {
     fn release_senders(&self, senders: &OutboxSenders) {
         let _order = self.notice_order.lock();
         for sender in senders.release() {
-            // the sender stays slowed if it is also filling another crowded outbox
+            // the sender stays slowed if it is also filling another outbox
             if !self.crowded_outboxes.iter().any(|other| other.is_waiting(&sender)) {
                 self.notify_sender(sender, false);
             }
@@ -411,7 +408,7 @@ impl Congestion {
     /// Starts or stops slowing down this node's incoming streams from `domain`. The domain belongs
     /// to another server or to a component.
     ///
-    /// Returns whether a wait was started, extended or ended. If so, and if this node created the
+    /// Returns whether the slowing was started, extended or ended. If so, and if this node created the
     /// notice, the caller must send the notice to the other nodes.
     fn apply_domain_notice(
         &self,
@@ -423,7 +420,7 @@ impl Congestion {
         }
     }
 
-    /// Lets this node read from a client at full speed again, because its wait or its session has ended.
+    /// Lets this node read from a client at full speed again, because its slowing or its session has ended.
     pub(super) fn release_client(&self, session: SessionNumber) {
         if self.throttled_count.load(Ordering::Relaxed) > 0
             && self.throttled.remove(&session).is_some()

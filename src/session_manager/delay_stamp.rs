@@ -34,7 +34,7 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
 
-/// How the content of a carbon copy (XEP-0280) that this server has written begins and ends.
+/// How the content of a carbon copy (XEP-0280) that this server has serialised begins and ends.
 const CARBON_TAGS: [(&str, &str); 2] = [
     ("<received xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></received>"),
     ("<sent xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></sent>"),
@@ -68,12 +68,12 @@ pub fn sent_at(xml: &[u8], dedup_id: Option<DedupId>, came: SystemTime) -> Syste
     archive_entry(xml, dedup_id).map_or(came, |(_, time)| time.min(SystemTime::now()))
 }
 
-/// Whether a message is old enough for a stamp.
+/// Whether a message is old enough to need a `<delay/>`.
 pub(super) fn is_late(stanza: &[u8], dedup_id: Option<DedupId>, came: SystemTime) -> bool {
     sent_at(stanza, dedup_id, came).elapsed().is_ok_and(|age| age >= DELAY_MIN)
 }
 
-/// Whether an archived message is old enough for a stamp at the cluster time `now_millis`.
+/// Whether an archived message is old enough to need a `<delay/>` at the cluster time `now_millis`.
 pub(super) fn is_late_at(
     stanza: &[u8],
     dedup_id: Option<DedupId>,
@@ -93,7 +93,7 @@ pub(super) fn stamp_micros(stanza: &[u8]) -> Option<u64> {
     date::parse(str::from_utf8(written_attribute(tag, b" stamp='")).ok()?)?.try_into().ok()
 }
 
-/// The `from` of each `<delay/>` in a stanza that this server has written.
+/// The `from` of each `<delay/>` in a stanza that this server has serialised.
 pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
     // cut each tag at the next `<`: in a CDATA section, thousands of matches might each be scanned up to the
     // same distant `>`
@@ -102,9 +102,9 @@ pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
     tags.map(|tag| written_attribute(tag, b" from='"))
 }
 
-/// Adds a `<delay/>` from `domain` to a message that this server has written. Returns `None` for other
-/// stanzas, and for a message that already has a stamp, such as one from a room's history. In a carbon copy,
-/// the forwarded message gets the stamp too, because some clients read only the inner stamp.
+/// Adds a `<delay/>` from `domain` to a message that this server has serialised. Returns `None` for other
+/// stanzas, and for a message that already has one, as from a room's history. In a carbon copy, the forwarded
+/// message gets the `<delay/>` too, because some clients read only the inner one.
 pub fn stamped(
     stanza: &[u8],
     dedup_id: Option<DedupId>,
@@ -113,7 +113,7 @@ pub fn stamped(
 ) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
-    // If only the sender has stamped an archived message, the server adds its own stamp, because not every
+    // If an archived message has only its sender's `<delay/>`, the server adds its own, because not every
     // client trusts the sender's.
     let is_of_server =
         |from: &[u8]| from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from);
@@ -130,9 +130,8 @@ pub fn stamped(
     Some(bytes.into())
 }
 
-/// Stamps a publish-subscribe event from `domain` with the present time. Used when the event is kept for an
-/// absent node, because it can then arrive after later events. A `<delay/>` inside the item does not count as
-/// a stamp.
+/// Adds a `<delay/>` from `domain` with the present time to a pubsub event, even if its item contains one.
+/// Used when the event is kept for an absent node, because it can then arrive after later events.
 pub fn stamped_event(event: &Bytes, domain: &str) -> Bytes {
     let (content, rest) = event.split_at(memmem::rfind(event, b"</event>").unwrap_or(0));
     stamped(rest, None, domain, SystemTime::now())
@@ -150,7 +149,7 @@ fn split_carbon_copy(open: &[u8]) -> Option<(&[u8], &[u8])> {
     is_copy.then(|| open.split_at(open.len() - end.len()))
 }
 
-/// Stamps an archived message that [is late](is_late). Returns whether the message is late.
+/// Adds a `<delay/>` to an archived message that [is old enough](is_late). Returns whether it is that old.
 pub(super) fn stamp_if_late(stanza: &mut Bytes, dedup_id: Option<DedupId>, domain: &str) -> bool {
     let now = SystemTime::now();
     let needs_stamp = is_late(stanza, dedup_id, now);
@@ -178,11 +177,11 @@ pub(super) fn unstamped(message: &[u8], payload: &Bytes) -> Option<Vec<u8>> {
     Some(kept)
 }
 
-/// Returns the payload of `message` without its forged stamps, or `None` if it has none. A `<delay/>` is
-/// forged if `is_forged` returns `true` for its `from`.
+/// Returns the payload of `message` without forged `<delay/>` elements, or `None` if it has none. A
+/// `<delay/>` is forged if `is_forged` returns `true` for its `from`.
 ///
 /// # Errors
-/// `not-acceptable` if a forged stamp cannot be removed, for example because there is text between the
+/// `not-acceptable` if a forged `<delay/>` cannot be removed, for example because there is text between the
 /// elements.
 pub fn without_forged_stamps(
     message: &Stanza,

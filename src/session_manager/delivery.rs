@@ -74,7 +74,7 @@ fn to_bare(kind: Kind, candidates: &[DeliveryCandidate<'_>]) -> DeliveryPlan {
         }
         Kind::Message(MessageType::Groupchat) => unavailable(),
         Kind::Message(MessageType::Error) => DeliveryPlan::Ignore,
-        // presence of type `error` is the answer to a subscription request that the account has sent
+        // presence of type `error` is delivered, because it can answer the account's subscription request
         Kind::Presence(
             PresenceType::Available | PresenceType::Unavailable | PresenceType::Error,
         ) => all_available(candidates),

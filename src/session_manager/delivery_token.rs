@@ -33,12 +33,12 @@ use crate::offline::delivery::OfflineDelivery;
 use crate::recovery::{QueueDuty, RecoveryItem, RecoverySender};
 use crate::submission::Submission;
 
-/// The delivery token of one message. It is empty if nothing depends on whether the message is delivered.
+/// The delivery token of one message. An empty token (the default) notifies nothing when it ends.
 #[derive(Debug, Default)]
 #[must_use = "a token is ended by a call: one that is dropped was abandoned"]
 pub struct DeliveryToken(Option<Arc<SharedToken>>);
 
-/// Tells whether a token still has a holder.
+/// A weak reference to a delivery token, which shows whether all of the token's holders have ended it.
 #[derive(Debug)]
 pub struct TokenWatch(Weak<SharedToken>);
 
@@ -55,8 +55,8 @@ impl TokenWatch {
         }
     }
 
-    /// Converts the watch into an observer, which the mirror notifies when the backup node has the message.
-    /// See [`DeliveryToken::until_mirrored`].
+    /// Returns the observer that the mirror notifies when the backup node has the message. See
+    /// [`DeliveryToken::until_mirrored`].
     pub(crate) fn into_observer(self) -> Weak<dyn MirrorObserver> {
         self.0
     }
@@ -70,25 +70,25 @@ impl MirrorObserver for SharedToken {
     }
 }
 
-/// The duty of a message in the queue of a session that has a backup node.
+/// Holds the sender's token for a message in a session's queue, until the backup node has the message.
 #[derive(Debug)]
 pub struct MirroredDuty {
     dedup_id: Option<DedupId>,
     /// The token that the message had before it was queued. Empty once the backup node has the message.
     sender: Mutex<DeliveryToken>,
-    /// The message, which this node routes again if it is abandoned after `sender` was emptied.
+    /// The message. This node routes it again if its token is dropped when `sender` is already empty.
     message: Option<Bytes>,
     recovery: RecoverySender,
     overdue_count: AtomicU32,
 }
 
 impl MirroredDuty {
-    /// Notes that the client's acknowledgement is overdue. Returns the number of earlier calls.
+    /// Notes that the recipient's acknowledgement is overdue. Returns the number of earlier calls.
     pub fn note_overdue(&self) -> u32 {
         self.overdue_count.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Takes out the token that the message had before it was queued. Called when it leaves the queue.
+    /// Takes out the token that the message had before it was queued. Call this when unqueuing the message.
     pub fn take_sender(&self) -> DeliveryToken {
         std::mem::take(&mut *self.sender.lock())
     }
@@ -173,7 +173,7 @@ impl Transit {
     }
 }
 
-/// The state that all holders of a token share. When the last holder drops it, it notifies the [`Duty`].
+/// The state that all holders of a token share. Dropping it notifies whatever waits for the token ([`Duty`]).
 #[derive(Debug)]
 struct SharedToken {
     duty: Duty,
@@ -185,8 +185,8 @@ struct SharedToken {
     awaits_disk: AtomicBool,
     /// Whether [`DeliveryToken::release_sender`] was called.
     is_released: AtomicBool,
-    /// Number of events that must still happen before the sender gets an early acknowledgement,
-    /// without waiting for the token to end. The events are:
+    /// Number of events that must still happen before the sender gets its acknowledgement, although the token
+    /// has not ended. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
     /// - An archive is sure to get the message even if this node crashes. There is one such event
     ///   for each archive that the message goes to.
@@ -212,8 +212,8 @@ pub enum Duty {
     OfflineCopy(Arc<OfflineCopy>),
     /// See [`DeliveryToken::until_mirrored`].
     Mirrored(MirroredDuty),
-    /// The message waits in a queue of this node, and no client or other node would send it again.
-    /// If the token is abandoned, this node itself routes the message again.
+    /// The message waits in a queue of this node, and no client or other node would send it again. If the
+    /// token is dropped, this node itself routes the message again.
     Queue(QueueDuty),
     /// The message is on its way to the recipient's archive. The `FlowGuard` keeps later messages for that
     /// archive from overtaking it.
@@ -221,7 +221,7 @@ pub enum Duty {
     /// The message is being copied to the sender's archive, or from a room to its recipient's archive. The
     /// `FlowGuard` keeps the messages for that archive in order.
     ///
-    /// The wrapped token is a share of the original message's token. So the acknowledgement to the sender
+    /// The wrapped token is a handle of the original message's token. So the acknowledgement to the sender
     /// waits for the archive, but the delivery to the recipient does not. No sender waits for the copy of a
     /// room's message.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
@@ -254,13 +254,13 @@ impl DeliveryToken {
         })))
     }
 
-    /// Adds a holder to the token. The new holder must end its share too.
+    /// Returns another handle (a "share") of this token. The token ends when all its shares have ended.
     pub fn share(&self) -> Self {
         Self(self.0.clone())
     }
 
-    /// Wraps the caller's share of this token in a new token. With [`Self::watch`] on the new token, the
-    /// caller can follow its own delivery without waiting for the other holders.
+    /// Wraps this handle of a shared token in a new token. With [`Self::watch`] on the new token, the caller
+    /// can follow its own delivery without waiting for the other holders of the shared token.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -274,7 +274,7 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns a watch on the token, which does not count as a holder.
+    /// Returns a weak reference to the token, which does not keep the token from ending.
     pub fn watch(&self) -> TokenWatch {
         TokenWatch(self.0.as_ref().map(Arc::downgrade).unwrap_or_default())
     }
@@ -306,7 +306,7 @@ impl DeliveryToken {
         self.0.as_deref().map(|token| &token.duty)
     }
 
-    /// Whether the stanza is handled again if this token is abandoned.
+    /// Whether the stanza is handled again if this token is dropped without being ended.
     pub fn is_recoverable(&self) -> bool {
         match self.duty() {
             Some(Duty::InTransit(_, token)) => token.is_recoverable(),
@@ -334,8 +334,7 @@ impl DeliveryToken {
         }
     }
 
-    /// The inner token whose duty is to the client, application or node that has sent the message. Returns
-    /// `self` if it wraps no such token.
+    /// Returns the wrapped token that notifies the sending client, application or node, or else `self`.
     pub fn of_sender(&self) -> &Self {
         match self.duty() {
             Some(
@@ -349,7 +348,7 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns the message's `Submission`, if an application has submitted the message at this node.
+    /// Returns the state of the message if an application, not a client, has submitted it at this node.
     pub fn submission(&self) -> Option<&Arc<Submission>> {
         match self.of_sender().duty()? {
             Duty::Submitted(submission, _) => Some(submission),
@@ -372,9 +371,8 @@ impl DeliveryToken {
         Self::new(Duty::InTransit(transit, self))
     }
 
-    /// Returns a token that keeps a stanza from being lost while it waits in a queue. That is `self` if it
-    /// has a duty. Otherwise it is a new token, whose stanza this node routes again if the token is
-    /// abandoned.
+    /// Returns a token that keeps a stanza from being lost while it waits in a queue: `self`, unless it is
+    /// empty. Otherwise a new token, which makes this node route the stanza again if the token is dropped.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -382,9 +380,9 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns the token for `message` in the queue of a resumable session. `self` ends as soon as the backup
-    /// node has the message, so that the sender need not wait for the client. At the latest, `self` ends with
-    /// the returned token.
+    /// Wraps `self` in a token for `message` in the queue of a resumable session. `self` ends when the backup
+    /// node has the message, so that the sender need not wait for the client, or else with the returned
+    /// token.
     pub fn until_mirrored(self, recovery: &RecoverySender, message: &Bytes) -> Self {
         Self::new(Duty::Mirrored(MirroredDuty {
             dedup_id: self.dedup_id(),
@@ -395,9 +393,8 @@ impl DeliveryToken {
         }))
     }
 
-    /// Replaces the token, so that the sending client or node need not wait for the delivery. The
-    /// old token ends as `forwarded`. The new token has the same deduplication id, but notifies
-    /// nothing.
+    /// Replaces the token, so that the sending client or node need not wait for the delivery. The old token
+    /// ends as `forwarded`. The new token has the same deduplication id, but notifies nothing.
     ///
     /// Exception: a token that must notify the offline store is returned unchanged.
     pub fn without_sender_duty(self) -> Self {
@@ -452,12 +449,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns a share of this token for an archive on this node. The archive must end the returned
-    /// token once the message is stored.
+    /// Returns a handle of this token for an archive on this node to end once it has stored the message.
     ///
-    /// Normally the sender gets its acknowledgement once two nodes have the message. But if this
-    /// node crashed, the other node would not archive the message. So this call makes the
-    /// acknowledgement wait for the archive too.
+    /// Normally the sender gets its acknowledgement once two nodes have the message. But if this node
+    /// crashed, the other node would not archive the message. So this call makes the acknowledgement wait for
+    /// the archive too.
     pub fn share_with_archive(&self) -> Self {
         match self.duty() {
             Some(Duty::RecipientArchive(..)) => {
@@ -552,8 +548,8 @@ impl SharedToken {
         }
     }
 
-    /// If [`DeliveryToken::release_sender`] was called, passes that call on to the duty, but only once the
-    /// archives have the message. A wrapped token cannot do this waiting: it does not know of these archives.
+    /// Carries out an earlier [`DeliveryToken::release_sender`] once the archives have the message. The call
+    /// is not passed to a wrapped token sooner, because that token does not know of these archives.
     fn pass_on_release(&self) {
         if !self.is_released.load(Ordering::SeqCst) {
             return;
@@ -575,8 +571,7 @@ impl SharedToken {
     /// Notes that one of the `awaited_events` has happened. After the last one, the sender gets its early
     /// acknowledgement, or the wrapped token is notified.
     fn note_awaited_event(&self) {
-        // if two events occur at the same time, only one call continues, because the wrapped token
-        // must not count the same event twice
+        // only the call for the last event continues, so that the wrapped token is notified only once
         if self.awaited_events.fetch_sub(1, Ordering::SeqCst) != 1 {
             return;
         }
@@ -615,7 +610,7 @@ impl Drop for SharedToken {
         } else if end == TokenEnd::Stored as u8 {
             duty.fulfil(TokenEnd::Stored);
         } else {
-            // dropping the duty causes the message to be routed again
+            // a holder has dropped the token without ending it; dropping `duty` routes the message again
             drop(duty);
         }
     }

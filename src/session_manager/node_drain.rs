@@ -73,7 +73,7 @@ const HANDOVERS_MAX: usize = 256;
 /// What has become of the sessions of a node that drains or stops.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MovedSessions {
-    /// Sessions that go on at another node.
+    /// Sessions that were handed over to another node.
     pub handed_over: usize,
     /// Sessions that their backup nodes adopt when this node has gone.
     pub left_to_backups: usize,
@@ -118,8 +118,8 @@ enum HandoverOutcome {
 }
 
 impl HandoverOutcome {
-    /// Classifies an attempt. `mark` is the session's `whole_queue_mark` from before the attempt. If it is
-    /// `None` or has changed, the session's queue was incomplete at some time during the attempt.
+    /// Classifies a handover attempt. `mark` is the session's `whole_queue_mark` from before the attempt. If
+    /// it is `None` or has changed, the session's queue was incomplete at some time during the attempt.
     fn of(session: &BoundSession, mark: Option<u16>, is_taken: bool) -> Self {
         if is_taken {
             Self::Taken
@@ -386,9 +386,9 @@ impl NodeDrain {
         self.state.lock().deadline
     }
 
-    /// Waits until this node's time for joining the cluster is up. That time ends `JOIN_WAIT_MAX`
-    /// after this node sees another node serve. The function does not notice a successful join, so
-    /// the caller must drop the future once this node has joined.
+    /// Waits until this node's time for joining the cluster is up. That time ends `JOIN_WAIT_MAX` after this
+    /// node sees another node that accepts clients. The function does not notice a successful join, so the
+    /// caller must drop the future once this node has joined.
     ///
     /// Returns `true` if this node knows the address of another node, and so can redirect new
     /// clients. On `false`, the caller should close the client port, so that clients try another
@@ -510,8 +510,8 @@ impl NodeDrain {
     async fn move_all(&self, deadline: Instant) -> DrainOutcome {
         let last_call =
             self.state.lock().since.map_or(deadline, |since| deadline.max(since + GRACE));
-        // a connected client that has resumed here after `last_call` is not moved again, because it would
-        // only come back; it stays until this node stops
+        // a connected client that has resumed here after `last_call` is not asked to reconnect again, because
+        // it would only come back; it stays until this node stops
         let is_due = |session: &BoundSession| {
             session.age() >= last_call.elapsed()
                 || session.row().flags & (CONTINUED | DISCONNECTED) != CONTINUED
@@ -565,7 +565,7 @@ impl NodeDrain {
         }
     }
 
-    /// Asks all serving nodes for their addresses.
+    /// Asks all nodes that serve clients for the addresses at which clients reach them.
     async fn refresh_endpoints(&self) {
         let members = self.cluster.members();
         let serving = members.others().filter(|member| member.state == NodeState::Serving);

@@ -47,11 +47,11 @@ struct TableContent<T> {
 
 /// Says which entry of a [`ValueList`] applies to which domain.
 struct ValueNumbers {
-    /// For each domain, the number of its value in the `ValueList`.
+    /// For each domain, the position of its value in the `ValueList`.
     names: NameIndex,
     general: AtomicU32,
     has_overrides: AtomicBool,
-    /// The numbers of the values that are in use. A writer holds this lock during its whole update.
+    /// The positions in the `ValueList` that are in use. A writer holds this lock during its whole update.
     current: Mutex<BTreeSet<u32>>,
 }
 
@@ -143,8 +143,8 @@ impl<T> ValueList<T> {
         number
     }
 
-    /// Returns the number of a stored value that equals `value`, and adds `value` if none is found. Only the
-    /// values with the numbers in `likely` and the most recently added values are compared.
+    /// Returns the position of a stored value that equals `value`, and adds `value` if none is found. Only
+    /// the values at the positions in `likely` and the most recently added values are compared.
     fn number_of(&self, value: T, likely: [u32; 2]) -> u32
     where
         T: PartialEq,
@@ -294,7 +294,7 @@ impl ValueNumbers {
         }
     }
 
-    /// Makes the new value number of each domain visible to readers. Returns the numbers that are now in use.
+    /// Tells readers the new position of each domain's value in the `ValueList`. Returns those in use.
     fn publish(&self, general: u32, mut numbered: Vec<(&str, u32)>) -> BTreeSet<u32> {
         let current =
             BTreeSet::from_iter(numbered.iter().map(|(_, number)| *number).chain([general]));

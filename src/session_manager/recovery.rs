@@ -16,18 +16,18 @@ use crate::dedup::DedupId;
 use crate::delivery_token::{DeliveryToken, Duty};
 use crate::submission::Submission;
 
-/// Maximum number of attempts to handle a message. If the message is abandoned in the last attempt
-/// too, its sender gets an error. This is an unmeasured default, chosen on the assumption that a
-/// transient fault is over after this many attempts.
+/// Maximum number of attempts to handle a message. If its token is dropped in the last attempt too, its
+/// sender gets an error. This is an unmeasured default, chosen on the assumption that a transient fault is
+/// over after this many attempts.
 pub const TRIES_MAX: u8 = 3;
 
-/// An abandoned message or request, which is sent to the router.
+/// A message or request whose handling was abandoned, as by a panic. It is sent to the router.
 #[derive(Debug)]
 pub enum RecoveryItem {
     /// A message from a client of this node.
     ClientMessage(AbandonedMessage),
-    /// A message that was abandoned while it waited in a queue of this node. Only this node can
-    /// route it again: no client or other node will resend it.
+    /// A message whose token was dropped while it waited in a queue of this node. Only this node can route it
+    /// again: no client or other node will resend it.
     QueuedMessage {
         /// The abandoned message.
         stanza: Box<Stanza>,
@@ -36,7 +36,7 @@ pub enum RecoveryItem {
         /// The delivery token for the next attempt to deliver the message.
         token: DeliveryToken,
     },
-    /// A message that was abandoned in a session's queue after its sender had got an acknowledgement.
+    /// A message in a session's queue whose token was dropped after its sender had got an acknowledgement.
     Unwritten(Bytes, Option<DedupId>),
     /// A request whose handling was abandoned. It is not handled again, because that may not be
     /// safe. Instead, its sender gets an error.
@@ -45,7 +45,7 @@ pub enum RecoveryItem {
     StoredMessages(BareJid),
 }
 
-/// An abandoned message that a client of this node has sent.
+/// A message from a client of this node, whose delivery token was dropped without being ended.
 #[derive(Debug)]
 pub struct AbandonedMessage {
     /// The stanza as it was received.
@@ -157,12 +157,12 @@ impl Drop for ReplyDuty {
     }
 }
 
-/// Sending end of the recovery channel. The channel needs no limit, because it holds at most the
-/// messages and requests that are being handled.
+/// Sends the router the stanzas whose handling was abandoned. The channel needs no limit, because it holds at
+/// most the messages and requests that are being handled.
 #[derive(Debug, Clone)]
 pub struct RecoverySender(mpsc::UnboundedSender<RecoveryItem>);
 
-/// Receiving end of the recovery channel, which the router reads.
+/// The channel from which the router reads the stanzas whose handling was abandoned.
 pub type RecoveryReceiver = mpsc::UnboundedReceiver<RecoveryItem>;
 
 /// Creates the recovery channel.

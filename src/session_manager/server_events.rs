@@ -20,8 +20,8 @@ use crate::archive_ids::AwaitedArchiveIds;
 use crate::dedup::DedupId;
 use crate::delivery_token::Transit;
 
-/// Maximum time that a login, a room or a command waits for its event to be stored. It is longer than the
-/// cluster needs to replace a silent node.
+/// Maximum time that a login, a room or a command waits for its webhook event to be stored. It is longer than
+/// the cluster needs to replace a silent node.
 pub const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// The error if an event is refused because too many events are waiting to be stored.
@@ -135,25 +135,25 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// Whether any webhook that gets the events of `account` wants `event`.
     fn wants(&self, event: ServerEvent<'_>, account: &str) -> bool;
 
-    /// Whether the queue for such events is full. The caller then refuses messages that would cause more of
-    /// them, which leaves room for the events of messages that are already under way.
+    /// Whether the queue for events of this `kind` is full. The caller then refuses messages that cause them,
+    /// which leaves room for the events of messages that are already under way.
     fn is_full(&self, kind: EventKind, account: &str) -> bool;
 
     /// Keeps `guard` until the events of `account` that this node has reported are stored, for
     /// [`HOLD_TIME_MAX`] at most.
     fn follow(&self, account: &str, guard: Transit);
 
-    /// Stores a note that `account` is about to be created. If this node dies, another node finds the note
-    /// and reports the creation.
+    /// Stores a record that `account` is about to be created. If this node dies, another node finds the
+    /// record and reports the new account.
     fn begin_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
 
-    /// Reports `account` as created if it exists, and removes the note of `begin_creation`.
+    /// Reports `account` as created if it exists, and removes the record that `begin_creation` has stored.
     fn end_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
 
     /// The number of events that are not stored yet, and exist only in this node's memory.
     fn waiting_count(&self) -> usize;
 
-    /// How many events wait in queues that have failed to store them, or have taken too long.
+    /// The number of unstored events in those queues whose writes to the store have failed or are overdue.
     fn late_count(&self) -> usize;
 }
 
@@ -241,7 +241,7 @@ impl ServerEvents {
     /// Runs `create`, and then reports `account` as created if it exists.
     ///
     /// # Errors
-    /// If the listener cannot store its note that the creation begins. `create` then does not run.
+    /// If the listener cannot record that the account is about to be created. `create` then does not run.
     pub async fn creation<T>(
         &self,
         account: &BareJid,
@@ -253,7 +253,7 @@ impl ServerEvents {
         }
         let created = create.await;
         if let Some(listener) = listener {
-            // ignore an error: the note of `begin_creation` then stays, and the listener handles it later
+            // ignore an error: the listener later finds what `begin_creation` stored, and reports the account
             let _ = listener.end_creation(account).await;
         }
         Ok(created)
@@ -279,7 +279,7 @@ impl ServerEvents {
         self.listener.get().map_or(0, |listener| listener.waiting_count())
     }
 
-    /// How many events wait in queues that have failed to store them, or have taken too long.
+    /// The number of unstored events in those queues whose writes to the store have failed or are overdue.
     pub fn late_count(&self) -> usize {
         self.listener.get().map_or(0, |listener| listener.late_count())
     }

@@ -1,7 +1,7 @@
 //! Gives each resumable session of this node a backup node, and keeps the copies of other nodes'
 //! sessions.
 //!
-//! The backup node is the first other node in the account's rendezvous order, if possible in another zone. A
+//! The backup node is the other node that hashes highest with the account, if possible in another zone. A
 //! session gets a new backup node if the old one is lost, or if the old one is in the session's zone while a
 //! node in another zone is available.
 //!
@@ -72,10 +72,10 @@ pub struct SessionBackups {
     /// At most one working link for each node. A failed link stays here until its sessions have other links.
     ///
     /// A link keeps delivery tokens and guards until the backup node has their stanzas. It sets no limit on
-    /// them, because dropping one would confirm a stanza that no copy has. The senders are limited instead:
-    /// another node keeps its unacknowledged envelopes in a limited queue, and this node throttles its
-    /// streams while the backup node answers no barrier. A failed link is closed after one barrier (at most
-    /// 30 s) and one [`Self::refill`].
+    /// them, because dropping one would acknowledge a stanza that no copy has. The senders are limited
+    /// instead: another node keeps its unacknowledged envelopes in a limited queue, and this node throttles
+    /// its streams while the backup node answers no barrier. A failed link is closed after one barrier (at
+    /// most 30 s) and one [`Self::refill`].
     links: RwLock<Vec<Arc<BackupLink>>>,
     last_epoch: AtomicU64,
     /// Held by the task that looks for sessions without a backup node.
@@ -101,7 +101,7 @@ impl EnvelopeObserver for BatchObserver {
 }
 
 impl SessionBackups {
-    /// Creates the state without any links or copies, and registers the handler for `COPIES_LOST`.
+    /// Creates the empty state, and begins to listen for `COPIES_LOST` notices from backup nodes.
     pub fn new(
         cluster: &Arc<Cluster>,
         sessions: &Arc<SessionRegistry>,
@@ -140,8 +140,8 @@ impl SessionBackups {
         }
     }
 
-    /// Waits until the backup node has answered, or has been replaced. Needed before a handover, because a
-    /// successor on another node would not know that the old backup node has fallen silent.
+    /// Checks that the backup node still answers, and replaces it if not. Call this before a handover: a
+    /// successor on another node would not know that this backup node is silent and might adopt the session.
     pub async fn check_backup(self: &Arc<Self>, session: &BoundSession) {
         let Some(mirror) = session.mirror() else { return };
         mirror.wait_for_answer().await;
@@ -171,7 +171,7 @@ impl SessionBackups {
         self.links.read().iter().for_each(|link| link.hold(&held));
     }
 
-    /// Applies a batch of the node `from` to the copies of its sessions.
+    /// Applies a batch of steps from the node `from` to the copies of that node's sessions.
     pub fn receive(&self, from: NodeId, batch: &[u8]) {
         if let Err(BrokenStream { epoch }) = self.copies.receive(from, batch) {
             debug!(%from, "the copies of a node's sessions are outdated");
@@ -304,8 +304,8 @@ impl SessionBackups {
         let former = mirror.last_backup_node();
         let members = self.cluster.members();
         if let Some(former) = former.filter(|former| members.is_silent(*former)) {
-            // If the stream already has a fork, keep the first silent node on record, instead of `former`:
-            // `former` might have fallen silent before it got a copy.
+            // If the stream already has a fork, remember the node that caused it, not `former`: `former`
+            // might have fallen silent before it got a copy, and then has nothing to adopt.
             if session.stream.facts(|facts| facts.fork).flatten().is_none()
                 || mirror.silent_backup_node().is_none_or(|first| !members.is_silent(first))
             {
@@ -316,7 +316,7 @@ impl SessionBackups {
             let (acknowledged, queued) =
                 mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
             let (marker, is_asleep) = (acknowledged.wrapping_add(queued), session.is_asleep());
-            // note the server's count only for a new fork; an open fork keeps its earlier, lower count
+            // note the server's count only for a new fork; an unresolved one keeps its earlier, lower count
             if session.stream.facts(|facts| facts.open_fork(acknowledged)).flatten().is_none() {
                 mirror.client_tokens.note_fork();
             }
@@ -324,8 +324,8 @@ impl SessionBackups {
         }
     }
 
-    /// Gives a backup node to each session that lacks one. The future is boxed because it is recursive: a
-    /// refill can begin a link, and a link refills when it ends.
+    /// Gives a backup node to each session that lacks one. The future is boxed because it is recursive: it
+    /// can start the task of a link to a backup node, which calls this function when the link fails.
     fn refill(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let _turn = self.refilling.lock().await;

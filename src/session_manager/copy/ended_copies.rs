@@ -16,7 +16,7 @@ use crate::delivery_token::Transit;
 use crate::session_ref::SessionNumber;
 use crate::written_stanza::written_attribute;
 
-/// The copies of this node's ended sessions, by account.
+/// This node's ended sessions whose copies are still kept on their backup nodes, by account.
 #[derive(Debug, Default)]
 pub struct EndedCopies(DashMap<Box<[u8]>, Vec<Weak<EndedCopy>>>);
 

@@ -12,10 +12,10 @@ use crate::copy::CopiedStanza;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 
-/// A hint that keeps an emptied message out of the mailbox if its session ends.
+/// Keeps the empty message that replaces a deleted one out of the mailbox if the session ends.
 const NO_STORE: &[u8] = b"<no-store xmlns='urn:xmpp:hints'/>";
 
-/// The erased messages of one session, keyed by the memory address of their original bytes. Usually empty.
+/// A session's queued messages whose texts were deleted, by the memory address of their bytes. Usually empty.
 #[derive(Debug, Default)]
 pub(crate) struct ErasedStanzas(BTreeMap<usize, CopiedStanza>);
 
@@ -40,13 +40,13 @@ impl ErasedStanzas {
         self.0.contains_key(&stanza.as_ptr().addr())
     }
 
-    /// Returns an empty message if `stanza` is an erased message, and otherwise `stanza` itself.
+    /// Returns an empty message if the text of `stanza` was deleted, and otherwise `stanza` itself.
     pub(crate) fn filter(&self, stanza: &Bytes) -> Bytes {
         if self.contains(stanza) { emptied(stanza) } else { stanza.clone() }
     }
 
-    /// Returns a function that empties an outbox item if it is an erased message. An item that got a
-    /// `<delay/>` has new bytes, so it is recognised by its deduplication id and its start tag.
+    /// Returns a function that empties an outbox item if its text was deleted. An item that got a `<delay/>`
+    /// has new bytes, so it is recognised by its deduplication id and its start tag.
     pub(crate) fn eraser(&self) -> impl Fn(&mut OutboxItem<DeliveryToken>) + use<> {
         let erased = Self(self.0.clone());
         let by_id: HashMap<Option<DedupId>, Bytes> =

@@ -31,7 +31,7 @@ use crate::written_stanza::written_attribute;
 /// forgotten. This is an unmeasured default.
 const REQUESTS_MAX: usize = 32;
 
-/// Requests with a longer id are not recorded.
+/// A client's IQ request with a longer id is not recorded in the session's copy.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// Upper bound of [`SessionMirror::wait_for_copy`], in case the backup node does not answer but is not lost
@@ -41,14 +41,14 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 /// The link over which this node sends the steps of its sessions to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
 
-/// An unanswered request of the client. The server has counted it, so the client does not send it again.
+/// An unanswered IQ request of a client. The server has counted it, so the client does not send it again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRequest {
     /// The node that has received the request.
     pub node: NodeId,
-    /// See [`SessionStep::Ask`].
+    /// The request's number among the client's stanzas.
     number: u32,
-    /// The payload of that step.
+    /// The request's id, a space, and its recipient.
     pub payload: Bytes,
 }
 
@@ -77,15 +77,15 @@ pub struct SessionMirror {
 struct State {
     /// This node's own instance of the session's copy. Its `description` stays empty.
     copy: SessionCopy,
-    /// When the latest messages were queued. Has no more entries than the queue of `copy`.
+    /// When each of the latest messages was queued. Has no more entries than the queue of `copy`.
     queued_at: VecDeque<(DedupId, SystemTime)>,
-    /// The erased messages. `copy` keeps their original bytes, whose addresses identify them in the outbox.
+    /// Queued messages whose texts were deleted. `copy` keeps their old bytes, to match them with the outbox.
     erased: ErasedStanzas,
     /// For each request inherited from a predecessor: its stanza number, and the node that received it.
     inherited_requests: Box<[(u32, NodeId)]>,
     link: Option<Arc<BackupLink>>,
     silent_backup: Option<NodeId>,
-    /// Whether the link was already told of changes that [`SessionMirror::catch_up`] has yet to send.
+    /// Whether `link` was already asked to call [`SessionMirror::catch_up`] before its next batch.
     is_touched: bool,
     is_described: bool,
     phase: CopyPhase,
@@ -107,8 +107,8 @@ impl State {
     }
 }
 
-/// A guard that the link keeps until the backup node has the steps that `catch_up` has sent. When the guard
-/// is dropped, it tells the mirror that the steps have arrived, unless the link has failed.
+/// A guard that lives until the backup node has the steps that `SessionMirror::catch_up` has sent. When it is
+/// dropped, it tells the mirror that the steps have arrived, unless the link to that node has failed.
 struct Confirmation {
     mirror: Arc<SessionMirror>,
     link: Weak<BackupLink>,
@@ -152,7 +152,7 @@ impl SessionMirror {
         mirror
     }
 
-    /// Calls `read` with the local copy, which has the state that the backup node has or would get.
+    /// Calls `read` with this node's instance of the session's copy, which exists even with no backup node.
     pub fn copy<T>(&self, read: impl FnOnce(&SessionCopy) -> T) -> T {
         read(&self.state.lock().copy)
     }
@@ -188,7 +188,8 @@ impl SessionMirror {
         self.client_tokens.wait_for_mirror(has_link);
     }
 
-    /// Replaces a copy that has fallen behind. Returns `false` if `link` is not this session's link.
+    /// Sends the whole copy again, after `link` has dropped steps because too many were waiting. Returns
+    /// `false` if `link` is not this session's link.
     pub(crate) fn copy_anew(&self, link: &Arc<BackupLink>) -> bool {
         let mut state = self.state.lock();
         let is_current = state.link.as_ref().is_some_and(|own| Arc::ptr_eq(own, link));
@@ -212,14 +213,14 @@ impl SessionMirror {
         state.advance(phase);
     }
 
-    /// Sends the changes that have no step yet: the count of the client's stanzas, and the description.
+    /// Sends what is updated only once per batch: the server's count and the session's description.
     ///
     /// `describe` returns the encoded description, and whether a backup node is allowed to adopt the session.
     /// A new copy stays incomplete until that is allowed. If the description is too large, `describe` returns
     /// `None`, and the session has no copy until the description fits again.
     pub fn catch_up(self: &Arc<Self>, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
         self.state.lock().is_touched = false;
-        // read the count first: the description must include the effects of all stanzas that are counted
+        // read the server's count first: the description must include the effects of all counted stanzas
         let count = self.client_tokens.mirrorable_count();
         let was_described = std::mem::replace(&mut self.state.lock().is_described, true);
         let description = (!was_described).then(describe);
@@ -323,8 +324,8 @@ impl SessionMirror {
         self.client_tokens.wait_for_mirror(false);
     }
 
-    /// Ends `token` as forwarded when the backup node has the steps so far. If that node is lost, the token
-    /// waits until the next backup node has a new copy.
+    /// Ends `token` as forwarded when the backup node has all changes of the session so far. If that node is
+    /// lost, the token waits until the next backup node has a new copy.
     pub fn forward_when_mirrored(&self, token: DeliveryToken) {
         let link = self.state.lock().link.clone();
         match link {
@@ -341,8 +342,8 @@ impl SessionMirror {
         }
     }
 
-    /// Notifies the token of a queued message once the backup node has the message in a copy that can be
-    /// adopted. Without such a copy, the token waits for the client or the offline store.
+    /// Lets the sender of a queued message be acknowledged once the backup node has the message. Does nothing
+    /// while the session's copy is incomplete: the sender then waits for the client or the offline store.
     pub fn report_when_mirrored(&self, message: TokenWatch) {
         let state = self.state.lock();
         let Some(link) = state.link.clone().filter(|_| state.phase.is_complete()) else { return };
@@ -363,7 +364,7 @@ impl SessionMirror {
         self.step(&mut self.state.lock(), step, payload);
     }
 
-    /// Adds a stanza to the copy that has come too late for the outbox, and is forwarded to the successor. A
+    /// Adds to the session's copy a stanza that bypasses the outbox and is forwarded to the successor. A
     /// message gets a deduplication id, because the successor might also get the message from the copy.
     pub fn note_late(&self, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
         if item.class.is_message() && item.token.dedup_id().is_none() {
@@ -380,7 +381,7 @@ impl SessionMirror {
         }
     }
 
-    /// Notes that the held stanzas have a new order. `order` has the former index of each.
+    /// Notes that the held-back stanzas have a new order. `order` has the former index of each.
     pub(crate) fn note_reordered(&self, order: &[usize]) {
         let mut state = self.state.lock();
         let held = state.copy.held.clone();
@@ -402,8 +403,8 @@ impl SessionMirror {
         }
     }
 
-    /// Notes that the client's latest stanza is a request to `to`. If the session is adopted before
-    /// the answer is queued, the client gets an error instead of waiting for ever.
+    /// Notes that the client's latest stanza is an IQ request to `to`. If the session is adopted before the
+    /// answer is queued, the client gets an error instead of waiting for ever.
     pub fn note_request(&self, id: &str, to: &str) {
         let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"<>&'\"".contains(&byte);
         if id.len() > REQUEST_ID_BYTES_MAX || !id.bytes().all(is_plain) {
@@ -459,8 +460,8 @@ impl SessionMirror {
         messages.map(queued).collect()
     }
 
-    /// Marks `messages`, which come from [`Self::queued_messages`], as erased. Their texts are no longer sent
-    /// to other nodes or to a resumed client, but can still be written to the present connection.
+    /// Marks `messages`, which come from [`Self::queued_messages`], as deleted. Their texts are no longer
+    /// sent to other nodes or to a resumed client, but can still be written to the present connection.
     /// `can_replace` says whether a node understands [`SessionStep::Replace`].
     pub fn erase<'a>(
         &self,
@@ -497,8 +498,8 @@ impl SessionMirror {
         items.for_each(eraser);
     }
 
-    /// Returns the count that the client last acknowledged, and the ready stanzas that follow. Erased
-    /// messages are returned without their content.
+    /// Returns the count that the client last acknowledged, and the following stanzas that are not held back.
+    /// Messages whose texts were deleted are returned without their content.
     pub fn ready_stanzas(&self) -> (u32, Vec<CopiedStanza>) {
         let state = self.state.lock();
         let ready = state.copy.ready.iter().map(|(stanza, id)| (state.erased.filter(stanza), *id));
@@ -506,7 +507,7 @@ impl SessionMirror {
     }
 
     /// Prepares `items` to be sent again or to leave the session: a token without a deduplication id gets the
-    /// one from the local copy, and [erased messages are emptied](Self::empty_erased).
+    /// one from the local copy, and [deleted messages lose their content](Self::empty_erased).
     pub fn add_dedup_ids<'a>(
         &self,
         items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
@@ -525,9 +526,9 @@ impl SessionMirror {
         }
     }
 
-    /// Adds a `<delay/>` from `domain` to the late messages among `items`. A message that was queued on
-    /// another node counts as queued at the time `otherwise`. A stamped message has new bytes, so its memory
-    /// address no longer identifies it.
+    /// Adds a `<delay/>` from `domain` to the messages in `items` that have waited a second or more. A
+    /// message that was queued on another node counts as queued at the time `otherwise`. A changed message
+    /// has new bytes, so its memory address no longer identifies it.
     pub fn add_delays(
         &self,
         items: &mut [OutboxItem<DeliveryToken>],
@@ -538,7 +539,7 @@ impl SessionMirror {
         let times: HashMap<DedupId, SystemTime> =
             self.state.lock().queued_at.iter().copied().collect();
         let mut needs_stamp = false;
-        // stamp all messages before a stamped one too, or else a client would sort them after that one
+        // all messages before one with a `<delay/>` need one too, or a client would sort them after it
         for item in items.iter_mut().rev().filter(|item| item.class.is_message()) {
             let dedup_id = item.token.dedup_id();
             let came = dedup_id.and_then(|id| times.get(&id).copied()).unwrap_or(otherwise);
@@ -560,7 +561,7 @@ impl SessionMirror {
         if !item.class.is_stanza() {
             return;
         }
-        // every message gets an id, so that any node can recognise its offline copy
+        // every message gets an id, by which any node can recognise the message in the mailbox
         let id_of_message =
             || dedup_id.or_else(|| item.token.dedup_id()).unwrap_or_else(DedupId::random);
         let dedup_id = item.class.is_message().then(id_of_message);
@@ -582,7 +583,7 @@ impl SessionMirror {
 
     fn step(&self, state: &mut State, step: SessionStep, payload: Bytes) {
         if let Some(link) = &state.link {
-            // filtered, because an erased message is sent to the backup node again when it moves in the queue
+            // filtered, because a message whose text was deleted is sent again when it moves in the queue
             link.push(self.number, CopyChange::Step(step), state.erased.filter(&payload));
         }
         state.copy.apply_step(step, payload);

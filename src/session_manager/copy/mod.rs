@@ -1,5 +1,5 @@
 //! The copy of a resumable session on its backup node, and the steps that keep it current. The session's own
-//! node applies the same steps to a local copy, from which it can fill a new backup node. Does no I/O.
+//! node applies the same steps to a local copy, which it can send to a new backup node. Does no I/O.
 //!
 //! `mirror` makes the steps on the session's own node. `session_backups` chooses the backup node.
 
@@ -34,32 +34,32 @@ pub enum QueuePart {
 pub enum SessionStep {
     /// The payload is the session's encoded description.
     Describe,
-    /// This many stanzas of the client are safe.
+    /// Sets the server's count: the client need not send this many of its stanzas again.
     Handled(u32),
     /// The payload is appended to a part of the queue.
     Queue(QueuePart, #[serde(with = "encoded_id")] Option<DedupId>),
     /// The stanza at this index is removed from the queue.
     Remove(QueuePart, usize),
-    /// The held stanzas move to the end of the ready ones.
+    /// The stanzas in `QueuePart::Held` move to the end of `QueuePart::Ready`.
     Release,
-    /// Removes the deferred stanzas, because earlier steps have added them to another part of the queue.
+    /// Empties `QueuePart::Deferred`, whose stanzas earlier steps have added to another part of the queue.
     ClearDeferred,
     /// The client has received this many stanzas.
     Acknowledge(u32),
-    /// Adds this deduplication id to `seen`. With `None`, the step means something else: see `KEEP_SEEN`.
+    /// Adds this deduplication id to `SessionCopy::seen`. With `None`, this is the step `KEEP_SEEN` instead.
     Seen(#[serde(with = "encoded_id")] Option<DedupId>),
-    /// Clears `seen`, because no stanza that has left the queue can arrive again any more.
+    /// Forgets the deduplication ids of stanzas that have left the queue, because none can be repeated now.
     ForgetSeen,
-    /// The client's stanza with this number is a request. The payload is its id, a space and its recipient.
+    /// The client's stanza with this number is an IQ request. The payload is its id, a space and its `to`.
     Ask(u32),
-    /// The open request at this index is answered.
+    /// The client's IQ request at this index of `SessionCopy::requests` has been answered.
     Answer(usize),
     /// The payload replaces the stanza at this index. Only nodes with protocol version 6 or later know this.
     Replace(QueuePart, usize),
 }
 
 impl SessionStep {
-    /// Sets how many ids the copy remembers beyond `SEEN_MIN`. The payload is that number, in four bytes.
+    /// Sets how many deduplication ids the copy keeps beyond `SEEN_MIN`. The 4-byte payload has that number.
     pub(crate) const KEEP_SEEN: Self = Self::Seen(None);
 }
 
@@ -83,11 +83,11 @@ pub struct SessionCopy {
     pub held: VecDeque<CopiedStanza>,
     /// See [`QueuePart::Deferred`].
     pub deferred: VecDeque<CopiedStanza>,
-    /// The latest ids of stanzas that have left the queue.
+    /// The latest deduplication ids of stanzas that have left the queue.
     pub seen: VecDeque<DedupId>,
     /// How many ids `seen` keeps in addition to [`SEEN_MIN`].
     further_seen: u32,
-    /// The number and the payload of each [`SessionStep::Ask`] without an answer.
+    /// The client's unanswered IQ requests, each as the number and the payload of its [`SessionStep::Ask`].
     pub requests: Vec<(u32, Bytes)>,
 }
 
@@ -139,7 +139,7 @@ impl MirroredState for SessionCopy {
 }
 
 impl SessionCopy {
-    /// Creates the initial copy of a successor. `dedup_ids` are the messages that its predecessor delivered.
+    /// Creates the initial copy of a successor, with the ids of the messages that its predecessor delivered.
     pub fn of_successor(handled: u32, acknowledged: u32, dedup_ids: &[EncodedId]) -> Self {
         let further_seen = further_seen(dedup_ids.len() + GROUP_SIZE);
         let mut copy = Self { handled, acknowledged, further_seen, ..Self::default() };
@@ -183,7 +183,7 @@ impl SessionCopy {
         }
     }
 
-    /// Builds the window of unacknowledged stanzas from `ready`. `token` makes the token for each stanza.
+    /// Returns `ready` as the stanzas that await the client's acknowledgement. `token` makes their tokens.
     pub fn window<T>(
         &self,
         token: impl Fn(&Bytes, Option<DedupId>) -> T,
@@ -196,9 +196,9 @@ impl SessionCopy {
         window
     }
 
-    /// Prepares the copy for a session that is created from it. Drops the description and the held and
-    /// deferred stanzas, which that session gets in other ways. Also drops the requests that the client will
-    /// send again.
+    /// Prepares the copy for a session that is created from it. Drops the description and all held-back
+    /// stanzas, which that session gets in other ways. Also drops the requests that the client will send
+    /// again.
     pub fn keep_only_window(&mut self) {
         (self.description, self.held, self.deferred) = Default::default();
         let handled = self.handled;

@@ -69,12 +69,12 @@ impl DedupId {
         Self::from_bits(self.bits() ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// Given the id of an event, derives the id of the copy of that event that is sent to `address`.
+    /// Given the id of a pubsub event, derives the id of its copy for the recipient `address`.
     pub fn of_copy_for(self, address: &str) -> Self {
         Self::from_bits(self.bits().wrapping_add(stable_hash(address.as_bytes())) | 1)
     }
 
-    /// Given the id of an event, derives the id under which it is sent again to supersede the event
+    /// Given the id of a pubsub event, derives an id for sending it again after the obsolete event
     /// `outdated`.
     pub fn correcting(self, outdated: Self) -> Self {
         Self::from_bits(self.bits() ^ outdated.bits())

@@ -28,11 +28,11 @@ const RECENT_TIME: Duration = Duration::from_secs(10);
 /// unmeasured default, chosen to cover the steps that 16 very busy rooms repeat after a node is lost.
 const RECENT_IDS_MAX: usize = 8_192;
 
-/// Minimum number of ids that a session's copy remembers of stanzas that have left the queue. Their senders
-/// might not know of the delivery yet, and send them again. This is an unmeasured default.
+/// A session's copy remembers at least this many deduplication ids of stanzas that have left the queue. Their
+/// senders might not know of the delivery yet, and send them again. This is an unmeasured default.
 pub(crate) const SEEN_MIN: usize = 256;
 
-/// Ids expire in groups of this size, so that the clock is read once per group and not for each message.
+/// Deduplication ids expire in groups of this size, so that the clock need not be read for each message.
 pub(crate) const GROUP_SIZE: usize = 64;
 
 /// Number of hexadecimal digits in a UUID.
@@ -47,7 +47,7 @@ pub fn is_uuid(id: &str) -> bool {
 /// have missed. This is the total for a node. An id takes about 25 bytes. This is an unmeasured default.
 const EXTRA_IDS_MAX: usize = 4 << 20;
 
-/// How many additional ids each session of a node remembers: its share of `EXTRA_IDS_MAX`, or 0.
+/// How many more deduplication ids each session remembers for catching up: a share of `EXTRA_IDS_MAX`, or 0.
 #[derive(Debug, Default)]
 pub(crate) struct ExtraIds(AtomicUsize);
 
@@ -56,7 +56,7 @@ impl ExtraIds {
         self.0.load(Ordering::Relaxed) > 0
     }
 
-    /// Divides `EXTRA_IDS_MAX` among this number of sessions. `None` means that no additional ids are needed.
+    /// Divides `EXTRA_IDS_MAX` among this number of sessions. `None` means that no catching up is expected.
     pub(crate) fn share(&self, sessions: Option<usize>) {
         let each =
             sessions.map_or(0, |count| (EXTRA_IDS_MAX / count.max(1)).clamp(1, RECENT_IDS_MAX));
@@ -106,8 +106,8 @@ impl DedupWindow {
         self.extra.as_ref().map_or(0, |extra| extra.0.load(Ordering::Relaxed))
     }
 
-    /// How many of the latest ids the session's copy must remember: the recent ids, or all ids if the session
-    /// might have to catch up. Returns `None` if the number has not changed since the last call.
+    /// Returns how many deduplication ids the session's copy must remember: those within `RECENT_TIME`, or
+    /// more if the session might have to catch up. `None` if the number has not changed since the last call.
     pub(crate) fn changed_need(&mut self) -> Option<usize> {
         let extra = self.extra_count();
         let for_round = if extra > 0 { DEDUP_IDS_MIN + extra } else { 0 };
@@ -158,8 +158,8 @@ impl DedupWindow {
             .is_some_and(|id| self.lookup.find(id.bits(), |known| *known == id).is_some())
     }
 
-    /// Whether the id of a message of this age might have been dropped to make room for later ids, either by
-    /// this window or by the copy from which the session was created.
+    /// Whether the id of a message of this age might have been dropped to make room for later ids, either
+    /// here or in the copy from which the session was created.
     pub fn may_have_forgotten(&self, age: Duration) -> bool {
         self.in_order.len() >= if age > RECENT_TIME { SEEN_MIN } else { RECENT_IDS_MAX }
     }

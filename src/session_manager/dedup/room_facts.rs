@@ -9,15 +9,15 @@ use super::{DedupId, DedupWindow, salted_hash};
 /// A fact about a session and one room.
 #[derive(Debug, Clone, Copy)]
 pub enum RoomFact {
-    /// The client has entered without asking for history.
+    /// The client has entered the room without asking for its history.
     HistoryDeclined,
-    /// The client has entered with history, or has queried the room's archive.
+    /// The client has asked for the room's history on entering, or has queried the room's archive.
     HistoryWanted,
-    /// The client has entered without history at this cluster time, in milliseconds.
+    /// The client has entered the room without history at this cluster time, in milliseconds.
     EnteredAt(u64),
     /// The room has confirmed the client's entry at this cluster time, in milliseconds.
     WelcomedAt(u64),
-    /// The session is in a private room. The value tells the room from others of the same name (`Creation`).
+    /// The session is in a private room. The value (the room's `Creation`) tells the room from its namesakes.
     InPrivateRoom(u32),
 }
 
@@ -38,9 +38,9 @@ impl RoomFact {
 }
 
 impl DedupWindow {
-    /// Decodes every id in the window as if it were a fact of this `kind` about `room`, and returns the
-    /// values, the latest last. An id that is no such fact yields a random 64-bit number, so the caller must
-    /// discard the values that are outside the valid range.
+    /// Decodes every remembered deduplication id as if it were a fact of this `kind` about `room`, and
+    /// returns the values, the latest last. An id that is no such fact yields a random 64-bit number, so the
+    /// caller must discard the values that are outside the valid range.
     pub fn values_of<T: Default>(
         &self,
         kind: fn(T) -> RoomFact,

@@ -35,14 +35,14 @@ pub enum MessageKind {
     Automatic,
 }
 
-/// The set of [parts](Part) that a message has. It is computed in one pass, without allocation.
+/// The [kinds of child elements](Part) that a message has. Computed in one pass, without allocation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Description {
     /// A bit for each part.
     parts: u64,
 }
 
-/// The parts that a client shows as a message.
+/// The kinds of child elements that a client shows as a message.
 const CONTENT: u64 =
     bits(&[Part::Text, Part::Cipher, Part::File, Part::FileOffer, Part::Invitation]);
 const UNKNOWN: u64 = bits(&[Part::Unknown, Part::UnknownCipher, Part::Rendering]);
@@ -57,7 +57,7 @@ const HINT: u64 =
     bits(&[Part::Store, Part::NoStore, Part::NoPermanentStore, Part::NoCopy, Part::OtherHint]);
 const TYPING: u64 = HINT | bits(&[Part::ChatState, Part::Thread]);
 
-/// A message with one of these parts is never a `MessageKind::Application`, even with unknown elements.
+/// A message with one of these children is never a `MessageKind::Application`, even with unknown elements.
 const AUTOMATIC: u64 = ACKNOWLEDGEMENT
     | bits(&[Part::Tombstone, Part::Event, Part::Carbon, Part::Decline, Part::NoStore]);
 
@@ -129,8 +129,8 @@ impl Description {
             && !matches!(self.kind(), MessageKind::Amendment | MessageKind::Automatic)
     }
 
-    /// Whether the message is [news](Self::is_news), or has a fallback body, which is news for a client that
-    /// does not understand the other elements.
+    /// Whether a person [sees a new message or call](Self::is_news), or would see the message's fallback body
+    /// as one in a client that does not understand the other elements.
     pub fn has_content(self) -> bool {
         self.has(Part::CallOffer) || self.has_content_besides_call()
     }
@@ -207,8 +207,8 @@ impl Description {
         self.has(Part::Store) || self.has_any(!(TYPING | bits(&[Part::Delay])))
     }
 
-    /// Whether the message belongs in an archive (XEP-0313 §6.1, XEP-0334 §4): all content, amendments,
-    /// receipts, markers, and the steps of a call except ringing.
+    /// Whether the message belongs in an archive (XEP-0313 §6.1, XEP-0334 §4): all content, retractions,
+    /// reactions, receipts, markers, and the steps of a call except ringing.
     pub fn is_archived(self) -> bool {
         let archived = BODY | CONTENT | AMENDMENT | ACKNOWLEDGEMENT | LASTING_CALL_STEP;
         self.has_any(archived | bits(&[Part::Store])) && !self.forbids_archives()

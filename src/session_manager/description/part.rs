@@ -218,8 +218,8 @@ impl Part {
         if is_rtp == Some(false) { Self::FileOffer } else { Self::CallOffer }
     }
 
-    /// Whether the element is only structure: it shows a person nothing except the texts in it, and it stays
-    /// valid if the content of its message is replaced.
+    /// Whether the element shows a person nothing except the texts in it, and it stays valid if the content
+    /// of its message is replaced.
     pub fn is_structure(self) -> bool {
         !matches!(
             self,

@@ -21,7 +21,7 @@ const OTR: &str = "?OTR";
 /// The attributes that make an element a link, or load something.
 const LINK_ATTRIBUTES: [&str; 2] = ["href", "src"];
 
-/// The other attributes whose values clients show or open.
+/// The attributes besides `LINK_ATTRIBUTES` whose values clients show or open.
 const TEXT_ATTRIBUTES: [&str; 8] =
     ["reason", "alt", "title", "label", "desc", "url", "uri", "target"];
 

@@ -21,23 +21,23 @@ use crate::offline::{OfflineStore, message_key};
 use crate::recovery::RecoveryItem;
 use crate::session_ref::SessionRef;
 
-/// Asks an account's home node to store copies of unacknowledged messages.
+/// Asks an account's home node to store in the mailbox messages that a client has not acknowledged.
 pub const STORE_COPIES: Service<OfflineCopyRequest, OfflineCopyAnswer> =
     Service::new(19, "offline copies", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
         .repeatable();
 
-/// The copies of messages that were written to sessions of this node, by deduplication id. A
-/// message that went to several sessions has one copy for each.
+/// Tracks the mailbox rows ("offline copies") of messages that were written to sessions of this node, by
+/// deduplication id. A message that went to several sessions has one entry for each.
 #[derive(Debug, Default)]
 pub struct OfflineCopies(DashMap<DedupId, Vec<Weak<OfflineCopy>>>);
 
-/// The state of the offline copy of one message that was written to a client. It holds the
-/// message's delivery token until the copy is on disk.
+/// Tracks the mailbox row that protects a message which a client has not acknowledged yet. Holds the
+/// message's delivery token until the row is on disk.
 #[derive(Debug)]
 pub struct OfflineCopy {
     offline: Weak<OfflineStore>,
-    /// The account whose offline store has the copy.
+    /// The account whose mailbox has the message.
     pub account: BareJid,
     /// The resource of the client that was sent the message.
     resource: Box<str>,
@@ -51,38 +51,38 @@ pub struct OfflineCopy {
 #[derive(Debug)]
 struct State {
     stage: CopyStage,
-    /// The time in the key of the copy's row, in microseconds since 1970. 0 if this node does not know it.
+    /// The time in the key of the mailbox row, in microseconds since 1970. 0 if this node does not know it.
     time: u64,
-    /// The times in the keys of further rows for this message, which can exist after a split. All rows are
-    /// kept until the client acknowledges the message, because any one of them might be gone already.
+    /// The times in the keys of other mailbox rows of this message, which can exist after a split. All rows
+    /// stay until the client acknowledges the message, because any one of them might be gone already.
     other_times: Vec<u64>,
     token: Option<DeliveryToken>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
-    /// Whether the client has acknowledged the message, so that the copy must be removed.
+    /// Whether the client has acknowledged the message, so that its mailbox row must be removed.
     is_acknowledged: bool,
 }
 
-/// The progress of storing the offline copy of a message.
+/// The progress of storing an unacknowledged message in the mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyStage {
-    /// The account's home node was asked to store the copy.
+    /// The account's home node was asked to store the message.
     Requested,
-    /// The copy is on disk.
+    /// The message is on disk.
     Stored,
-    /// The home node has refused the copy, because the offline store is full.
+    /// The home node has refused the message, because the mailbox is full.
     Refused,
-    /// It is unknown whether a copy exists, for example because the home node did not answer.
+    /// It is unknown whether the message was stored, for example because the home node did not answer.
     Unknown,
 }
 
-/// A request to an account's home node to store copies.
+/// A request to an account's home node to store unacknowledged messages in the mailbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfflineCopyRequest {
     /// The account that the messages are for.
     pub account: Box<str>,
-    /// The session that the messages were written to. While its client is connected, no other
-    /// session gets the copies. If `None`, any session of the account may get them.
+    /// The session that the messages were written to. While its client is connected, no other session gets
+    /// them from the mailbox. If `None`, any session of the account may get them.
     pub holder: Option<SessionRef>,
     /// The messages to copy.
     pub messages: Vec<MessageToCopy>,
@@ -93,26 +93,25 @@ pub struct OfflineCopyRequest {
 pub struct MessageToCopy {
     /// The message's deduplication id.
     pub dedup_id: DedupId,
-    /// The proposed timestamp for ordering the copy among the stored messages, in microseconds
-    /// since 1970. The home node replaces a timestamp that is too old or too far ahead.
+    /// The proposed timestamp for ordering the message in the mailbox, in microseconds since 1970. The home
+    /// node replaces a timestamp that is too old or too far ahead.
     pub time: u64,
     /// The serialised stanza.
     pub message: Bytes,
 }
 
-/// The answer to an [`OfflineCopyRequest`], with one entry per message. An entry is the timestamp
-/// under which the home node has stored the copy, or `None` if the offline store is full.
+/// The answer to an [`OfflineCopyRequest`], with one entry per message. An entry is the timestamp under which
+/// the home node has stored the message, or `None` if the mailbox is full.
 pub type OfflineCopyAnswer = Vec<Option<u64>>;
 
 impl OfflineCopies {
-    /// Starts to track `copy` in memory. Does not store the copy.
+    /// Starts to track `copy` in memory. Writes nothing to the mailbox.
     pub(super) fn register(&self, copy: &Arc<OfflineCopy>) {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// Tells the tracked copy of the message `dedup_id` for `client` that the mailbox has a row with this
-    /// `time`. The row is removed when the client acknowledges the message. Returns `false` if there is no
-    /// such copy, which means that the message is not on its way to `client`.
+    /// If the message `dedup_id` is on its way to `client`, notes that the mailbox has it under this `time`,
+    /// so that the row is removed when the client acknowledges the message. Otherwise returns `false`.
     pub fn attach(&self, client: &FullJid, dedup_id: DedupId, time: u64) -> bool {
         let copies: Vec<Arc<OfflineCopy>> = match self.0.get(&dedup_id) {
             Some(copies) => copies.iter().filter_map(Weak::upgrade).collect(),
@@ -130,7 +129,7 @@ impl OfflineCopies {
 }
 
 impl OfflineCopy {
-    /// Creates the state of a copy that is about to be stored. `token` is the message's delivery token.
+    /// Begins to track a message that is about to be stored in the mailbox. `token` is its delivery token.
     pub(crate) fn new(
         offline: &Weak<OfflineStore>,
         client: &FullJid,
@@ -163,17 +162,17 @@ impl OfflineCopy {
         copy
     }
 
-    /// Whether the copy is on disk, so that the message outlives its session and this node.
+    /// Whether the message is stored in the mailbox, so that it outlives its session and this node.
     pub fn is_stored(&self) -> bool {
         self.state.lock().stage == CopyStage::Stored
     }
 
-    /// Whether the home node has yet to answer the request to store the copy.
+    /// Whether the home node has yet to answer the request to store the message in the mailbox.
     pub fn is_requested(&self) -> bool {
         self.state.lock().stage == CopyStage::Requested
     }
 
-    /// Whether the time in the copy's key is unknown, or the request to store the copy had no clear outcome.
+    /// Whether it is unknown if the mailbox has the message, or under which time.
     pub fn is_unknown(&self) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown || state.time == 0
@@ -185,8 +184,7 @@ impl OfflineCopy {
         }
     }
 
-    /// Notes that the copy is on disk, and ends the message's delivery token. `time` is the
-    /// timestamp under which the home node has stored the copy.
+    /// Notes that the mailbox has stored the message under `time`, and ends the message's delivery token.
     pub fn note_stored(&self, time: u64) {
         let (token, is_acknowledged) = {
             let mut state = self.state.lock();
@@ -207,23 +205,22 @@ impl OfflineCopy {
         }
     }
 
-    /// Records that the request to store the copy has failed. `stage` is `CopyStage::Refused` or
-    /// `CopyStage::Unknown`. The message's delivery token is not ended.
+    /// Records that the request to store the message in the mailbox has failed. `stage` is
+    /// `CopyStage::Refused` or `CopyStage::Unknown`. The message's delivery token is not ended.
     pub fn note_failed(&self, stage: CopyStage) {
         self.state.lock().stage = stage;
     }
 
-    /// Calls `check` on the message's delivery token, but only in the stage `CopyStage::Unknown`. Returns
-    /// `false` in other stages, or if the token is gone. Callers decide by the result whether to store
-    /// another copy, which is useful only if the first request had no clear outcome.
+    /// Calls `check` on the message's delivery token, but only if it is unknown whether the mailbox has the
+    /// message. Returns `false` otherwise, or if the token is gone. Callers decide by the result whether to
+    /// store the message again, which is useless if the first attempt had a clear outcome.
     pub(crate) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// In the stage `CopyStage::Unknown`, acknowledges the message to its sender, which then need not wait
-    /// for the receiving client. The message can be lost if this node fails
-    /// ([`DeliveryToken::release_sender`]).
+    /// If it is unknown whether the mailbox has the message, acknowledges the message to its sender, which
+    /// then need not wait for the receiving client. The message can be lost if this node fails.
     pub(crate) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -234,10 +231,9 @@ impl OfflineCopy {
     /// Acknowledges the message to the node that sent it, by ending the delivery token early. Does
     /// nothing if no node waits for an acknowledgement.
     ///
-    /// If the offline store has refused the copy, the sending node normally waits until the client
-    /// has the message. But too many waiting messages would block all acknowledgements between the
-    /// two nodes. The router calls this function to prevent that blockage. The message may then be
-    /// lost if this node fails.
+    /// If the mailbox has refused the message, the sending node normally waits until the client has the
+    /// message. But too many waiting messages would block all acknowledgements between the two nodes. The
+    /// router calls this function to prevent that blockage. The message may then be lost if this node fails.
     pub fn acknowledge_sender(&self) {
         let token = self.state.lock().token.take_if(|token| token.needs_ack());
         if let Some(token) = token {
@@ -246,21 +242,21 @@ impl OfflineCopy {
     }
 
     /// Takes the message's delivery token, so that its sender need not wait for the client. Unlike with
-    /// `take_token`, the copy goes on waiting for the client's acknowledgement.
+    /// `take_token`, this value goes on tracking the mailbox row until the client acknowledges the message.
     pub fn take_sender(&self) -> DeliveryToken {
         self.state.lock().token.take().unwrap_or_default()
     }
 
-    /// Takes the message's delivery token back from this copy. Used when the copy is not known to
-    /// be stored. The caller must then route the message again, or store another copy.
+    /// Stops tracking the message, and returns its delivery token. Used when the message is not known to be
+    /// in the mailbox. The caller must then route the message again, or try again to store it.
     pub fn take_token(&self) -> DeliveryToken {
         let mut state = self.state.lock();
         state.is_over = true;
         state.token.take().unwrap_or_default()
     }
 
-    /// Removes the copy from the offline store. Called when the client has acknowledged the
-    /// message. The copy is removed even if the home node has not finished writing it.
+    /// Removes the message from the mailbox, even if it is still being stored: the client has acknowledged
+    /// it.
     pub(crate) fn note_acknowledged(&self) {
         let time = {
             let mut state = self.state.lock();
@@ -279,16 +275,16 @@ impl OfflineCopy {
         token.delivered();
     }
 
-    /// Keeps the copy after the end of the session, so that another session gets the message.
+    /// Leaves the message in the mailbox after the end of the session, so that another session gets it.
     pub(crate) fn keep(&self) {
         self.take_token().stored();
     }
 }
 
 impl Drop for OfflineCopy {
-    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If the copy is
-    /// on disk, the router fetches it for a session. Otherwise the message's token is dropped, so the router
-    /// routes the message again.
+    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If the mailbox
+    /// has the message, the router fetches it for a session. Otherwise the message's token is dropped, so the
+    /// router routes the message again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

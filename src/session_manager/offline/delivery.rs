@@ -33,7 +33,7 @@ use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, key_in_accou
 use crate::recovery::{RecoveryItem, TRIES_MAX};
 use crate::session_ref::{SessionNumber, SessionRef};
 
-/// Asks an account's home node to hand out stored messages to a session.
+/// Asks an account's home node for offline messages, which it reserves for the requesting session.
 pub const HAND_OUT: Service<OfflinePageRequest, OfflinePage> =
     Service::new(10, "offline messages", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
@@ -53,7 +53,7 @@ pub const WITHDRAW: Service<(SessionNumber, Vec<EncodedId>), ()> =
 /// Maximum total size of the messages in one answer to [`HAND_OUT`]. A larger message is sent alone.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Number of rows that are read at a time to hand out messages.
+/// Number of mailbox rows that are read at a time to answer a session's request for offline messages.
 const READ_ROWS: usize = 32;
 
 /// Maximum number of entries in `OfflineStore::failed_deliveries`. When the map is full, it is cleared.
@@ -99,7 +99,7 @@ pub struct OfflinePageRequest {
     pub account: Box<str>,
     /// The session that gets them.
     pub session_ref: SessionRef,
-    /// Only messages with greater keys are handed out.
+    /// Only messages with greater keys are returned.
     pub after: Vec<u8>,
 }
 
@@ -161,8 +161,8 @@ impl OfflineDelivery {
 }
 
 impl OfflineStore {
-    /// Requests a page of the stored messages whose keys are greater than `after`, for a session. The request
-    /// goes to the account's current home node, unless `home` names a node.
+    /// Requests a batch of the stored messages whose keys are greater than `after`, for a session. The
+    /// request goes to the account's current home node, unless `home` names a node.
     ///
     /// # Errors
     /// [`CallError`], if the node does not answer.
@@ -208,8 +208,8 @@ impl OfflineStore {
 
     /// Answers a [`HAND_OUT`] request.
     ///
-    /// A message that was handed out to another session is handed out again if `is_connected` returns `false`
-    /// for that session.
+    /// A message that was sent to another session is included only if `is_connected` is `false` for that
+    /// session.
     pub async fn answer_page_request(
         self: Arc<Self>,
         request: OfflinePageRequest,
@@ -227,8 +227,8 @@ impl OfflineStore {
         });
     }
 
-    /// Returns the nodes whose reports of delivered messages for this mailbox might still be on their way:
-    /// those that have a session of the account or were handed messages. Omits this node and the requester.
+    /// Returns the nodes that might have delivered messages of this mailbox without having reported it yet:
+    /// those with a session of the account, or that were sent messages. Omits this node and the requester.
     pub fn nodes_with_readers(&self, request: &OfflinePageRequest) -> BTreeSet<NodeId> {
         let entries = self.cluster.tables().sessions.find(&request.account);
         let holders = self.handed_out.holders(&request.account);
@@ -253,7 +253,7 @@ impl OfflineStore {
             let (rests, next): (Vec<Vec<u8>>, _) =
                 match self.mailboxes.page(account, &start, READ_ROWS) {
                     Ok(page) => (page.rows.into_iter().map(|(rest, _)| rest).collect(), page.next),
-                    // if the database is unreachable, use the mailbox's keys, which are known without it
+                    // if the database is unreachable, use this node's own list of the mailbox's keys
                     Err(_) => (self.mailboxes.contents(account)?.into_keys().collect(), None),
                 };
             let all = rests.iter().map(|rest| key_of(account, rest));
@@ -283,8 +283,8 @@ impl OfflineStore {
     /// Answers a [`DELIVERED`] request.
     pub fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
         let keys = self.complete_keys(keys);
-        // add the keys to `removing` at once, so that the messages are not handed out to the account's next
-        // session while they are still on disk
+        // add the keys to `removing` at once, so that the messages are not sent to the account's next session
+        // while they are still on disk
         for key in &keys {
             self.removing.insert(key.clone());
         }
@@ -318,8 +318,7 @@ impl OfflineStore {
     pub async fn wait_for_sync(&self) -> bool {
         let unsynced = || -> UnsyncedNodes {
             if self.durable.store_error().is_some() {
-                // after a store error, rows from other nodes cannot be stored, so there is nothing to wait
-                // for
+                // after a store error, this node cannot store other nodes' rows, so waiting is useless
                 return UnsyncedNodes::new();
             }
             let members = self.cluster.members();
@@ -337,7 +336,7 @@ impl OfflineStore {
         self.sync_wait.wait(unsynced, || self.durable.time_since_fetch()).await
     }
 
-    /// Removes this node's records of which messages were handed out, for accounts that now have
+    /// Removes this node's records of which session was sent which message, for accounts that now have
     /// another home node. The messages stay stored.
     ///
     /// Must be called when the members of the cluster change. A record is normally removed when the

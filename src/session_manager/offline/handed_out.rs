@@ -7,10 +7,10 @@ use std::collections::HashMap;
 
 use dashmap::DashMap;
 
-/// The stored messages that were handed out to sessions. `S` identifies a session.
+/// Records which offline message was sent to which session. `S` identifies a session.
 #[derive(Debug)]
 pub(crate) struct HandedOutMessages<S> {
-    /// For each account, the keys of the messages that were handed out, and the session that got each.
+    /// For each account, the keys of the messages that were sent to a session, and the session that got each.
     accounts: DashMap<Box<str>, HashMap<Vec<u8>, S>>,
 }
 
@@ -21,8 +21,7 @@ impl<S> Default for HandedOutMessages<S> {
 }
 
 impl<S: Copy + PartialEq> HandedOutMessages<S> {
-    /// Records that the messages with these keys were handed out to `session`, even if another
-    /// session got them before.
+    /// Reserves the messages with these keys for `session`, even if another session got them before.
     pub(super) fn assign(
         &self,
         account: &str,
@@ -33,8 +32,8 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         self.accounts.entry(account.into()).or_default().extend(keys);
     }
 
-    /// Tries to reserve a message for `session`. Returns `false` if the message was already handed out to
-    /// another session, and `is_connected` returns `true` for that session.
+    /// Tries to reserve a message for `session`. Returns `false` if the message was already sent to another
+    /// session, and `is_connected` returns `true` for that session.
     pub(super) fn claim(
         &self,
         account: &str,
@@ -53,7 +52,7 @@ impl<S: Copy + PartialEq> HandedOutMessages<S> {
         true
     }
 
-    /// Returns, for each message of `account` that was handed out, the session that got it.
+    /// Returns the sessions that were sent offline messages of `account`, with one entry for each message.
     pub(super) fn holders(&self, account: &str) -> Vec<S> {
         self.accounts.get(account).map(|all| all.values().copied().collect()).unwrap_or_default()
     }

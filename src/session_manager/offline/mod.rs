@@ -65,21 +65,22 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// different nodes set the two sending times.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// Sending times normally only increase. But if the last one is more than this many microseconds in the
-/// future, the clock has been set back. No home node would use such a time, so they restart from the present.
+/// The times that `next_sent_time` returns normally only increase. But if the last one is more than this many
+/// microseconds in the future, the clock has been set back. Home nodes would ignore such times, so
+/// `next_sent_time` restarts from the present.
 const SENT_AHEAD_MAX: u64 = 1_000_000;
 
-/// A repeated message is ordered by its sending time only if it is less than this much older than the latest
-/// stored message, in microseconds. Otherwise it is placed last. The limit must exceed the 10 seconds that a
+/// A resent message is ordered by its first sending time only if that is less than this many microseconds
+/// before the latest stored message. Otherwise it is placed last. The limit must exceed the 10 seconds that a
 /// message can need to reach a new home node (`CoreSettings::unreachable_max`).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
 /// about 2 MB (not measured).
 ///
-/// When the newer map is full, the entries of the older map are discarded. A message is repeated
-/// within [`RETURN_TIME_MAX`] or not at all. So a needed entry is lost only if a map fills up
-/// faster than that.
+/// When the newer map is full, the entries of the older map are discarded. A message is resent to the home
+/// node within [`RETURN_TIME_MAX`] or not at all. So a needed entry is lost only if a map fills up faster
+/// than that.
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
 /// Remembers the messages that the home node has stored under a time other than their sending time.
@@ -110,11 +111,11 @@ pub struct OfflineStore {
     muc_domains: DomainSet,
     /// Quotas of the accounts whose home node is this node.
     pub(super) quotas: OfflineQuotas,
-    /// The messages that were handed out to sessions. Used at the home node.
+    /// Which stored message was sent to which session. Used at the home node.
     pub(super) handed_out: HandedOutMessages<SessionRef>,
     /// Keys of delivered messages that are being removed. Used at the home node.
     pub(super) removing: DashSet<Vec<u8>>,
-    /// Delays handing out messages until this node has the rows of the other nodes. Used at the home node.
+    /// Delays deliveries until this node has the mailbox rows of the other nodes. Used at the home node.
     pub(super) sync_wait: SyncWait,
     /// Tracks the offline copies of messages that were written to clients of this node but are not
     /// acknowledged yet.
@@ -218,14 +219,14 @@ impl OfflineStore {
         offline
     }
 
-    /// The channel through which the router gets abandoned messages, to route them again.
+    /// The channel through which the router gets messages whose tokens were dropped, to route them again.
     pub fn recovery(&self) -> &RecoverySender {
         &self.recovery
     }
 
-    /// Stores messages for an account, in the given order. Messages that exceed their sender's
-    /// quota are refused. A message with `is_repeated` is skipped if it was stored before, even if
-    /// it has been delivered and removed since.
+    /// Stores messages for an account, in the given order. Messages that exceed their sender's quota are
+    /// refused. A message with `is_repeated` is skipped if it was stored before, even if it has been
+    /// delivered and removed since.
     ///
     /// If `holder` is given, the messages are reserved for that session as long as its client is
     /// connected. Otherwise any session of the account may receive them.
@@ -257,8 +258,8 @@ impl OfflineStore {
                 self.batch(account, rest, &waiting, &mut usage);
             if !entries.is_empty() {
                 if let Some(holder) = holder {
-                    // record the holder before the messages are stored, because another session may
-                    // request them right afterwards
+                    // reserve the messages before storing them, because another session might fetch them at
+                    // once
                     self.handed_out.assign(account.as_str(), keys.iter().cloned(), holder);
                 }
                 if let Err(error) = self.mailboxes.put(account.as_str(), &entries).await {
@@ -433,7 +434,7 @@ impl OfflineStore {
                 senders.quota_owner(self, Stanza::parse_bytes(message).ok().as_ref())?;
             usage.add(quota_owner, size, time_of(&rest).unwrap_or(0));
         }
-        // the rows do not show whether a home node has assigned the latest time, so assume that it has
+        // a home node might have chosen the latest time in place of the sending time, so assume that it has
         usage.latest_assigned = usage.latest;
         Ok(usage)
     }
@@ -558,8 +559,8 @@ impl<'a> SenderQuotas<'a> {
         let Some((sender, message)) = message.and_then(|it| Some((it.from.as_ref()?, it))) else {
             return Ok(QuotaOwner::Strangers(self.account.domain().into()));
         };
-        // Only events count against a room's own quota, because only its subscribers get them. Invitations do
-        // not count, because any user can make a room send one.
+        // Only MUC/Sub events count against a room's own quota, because only its subscribers get them.
+        // Invitations do not count, because any user can make a room send one.
         if sender.resource().is_none()
             && store.muc_domains.contains(sender.domain())
             && message.payload.starts_with(b"<event ")

@@ -22,8 +22,8 @@ use crate::config::Config;
 /// chosen to be longer than most bursts of messages.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A count of at least this many messages is cached longer, for `LARGE_COUNT_TIME_MAX`, because counting
-/// reads all messages of the account. Once older than `COUNT_TIME_MAX`, the count can miss changes made by
+/// If a mailbox has at least this many messages, its size is cached for `LARGE_COUNT_TIME_MAX`, because
+/// counting reads all messages. Once older than `COUNT_TIME_MAX`, the cached size can miss changes made by
 /// other nodes, so it is used only to accept a message, never to refuse one. Unmeasured defaults.
 const LARGE_COUNT_MIN: usize = 16;
 const LARGE_COUNT_TIME_MAX: Duration = Duration::from_secs(600);
@@ -50,9 +50,8 @@ pub enum QuotaOwner {
 }
 
 impl QuotaOwner {
-    /// Returns whose quota a message from `sender` counts against. If `sender` is a contact of the
-    /// recipient (`is_contact`), the result is that contact. Otherwise it is a guest, or stands for
-    /// all strangers from the sender's domain.
+    /// Returns whose quota a message from `sender` counts against. A contact of the recipient (`is_contact`)
+    /// and a guest each have their own. All other senders of one domain share a quota.
     pub fn of(sender: &Jid, is_contact: bool) -> Self {
         match is_contact {
             true => Self::Contact(sender.bare_str().into()),
@@ -157,7 +156,7 @@ pub struct OfflineQuotas {
 #[derive(Debug)]
 enum CachedUsage {
     Counted(OfflineUsage),
-    /// A caller has taken the count out of the cache, at the given time, and will return it with
+    /// A caller has taken the value out of the cache, at the given time, and will return it with
     /// [`OfflineQuotas::put_back`].
     InUse(Instant),
 }
@@ -212,7 +211,7 @@ impl OfflineQuotas {
         count()
     }
 
-    /// Drops all cached counts. Called when home nodes change, as other nodes might have stored messages.
+    /// Drops all cached mailbox sizes. Call when home nodes change: other nodes might have stored messages.
     pub fn clear(&self) {
         self.cached.clear();
     }
@@ -226,7 +225,7 @@ impl OfflineQuotas {
         }
     }
 
-    /// Drops the cached count of an account, because messages of the account were removed.
+    /// Drops the cached size of an account's mailbox, because messages of the account were removed.
     pub fn invalidate(&self, account: &str) {
         self.cached.remove(account);
     }

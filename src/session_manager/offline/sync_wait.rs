@@ -25,9 +25,9 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// This is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Replaces [`NODE_TIME_MAX`] while rows keep arriving, which means that the last rows came less than
-/// `NODE_TIME_MAX` ago. Rows arrive in no order, so giving up early leaves gaps among the messages. The wait
-/// still needs a limit, because sessions hold back new messages meanwhile. This is an unmeasured default.
+/// Maximum total wait for one node's rows while rows keep arriving (the last within [`NODE_TIME_MAX`]). Rows
+/// arrive in no order, so giving up early leaves gaps among the messages. The wait still needs a limit,
+/// because sessions hold back new messages meanwhile. This is an unmeasured default.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.
@@ -46,14 +46,14 @@ pub(crate) struct SyncWait {
 }
 
 impl SyncWait {
-    /// Waits until offline messages may be handed out. The closure `unsynced` lists the nodes whose
+    /// Waits until offline messages may be sent to sessions. The closure `unsynced` lists the nodes whose
     /// rows are still missing, and `since_fetch` says how long ago missing rows last arrived.
     ///
     /// The wait for a node is over when its rows have arrived, or at its time limit. Returns
     /// `true` once the wait is over for all nodes.
     ///
-    /// Returns `false` if this call has lasted [`REQUEST_TIME_MAX`]. The caller must then call
-    /// again before it hands out offline messages.
+    /// Returns `false` if this call has lasted [`REQUEST_TIME_MAX`]. The caller must then call again before
+    /// it sends offline messages.
     pub(crate) async fn wait(
         &self,
         unsynced: impl Fn() -> UnsyncedNodes,
@@ -69,8 +69,7 @@ impl SyncWait {
         true
     }
 
-    /// Returns `true` if `unsynced` contains a node for which this node has waited less than
-    /// [`NODE_TIME_MAX`] or [`FETCH_TIME_MAX`].
+    /// Whether the time limit of the wait for any node in `unsynced` has not been reached yet.
     fn must_wait(&self, unsynced: &UnsyncedNodes, since_fetch: Option<Duration>) -> bool {
         let is_fetching = since_fetch.is_some_and(|time| time < NODE_TIME_MAX);
         let time_max = if is_fetching { FETCH_TIME_MAX } else { NODE_TIME_MAX };

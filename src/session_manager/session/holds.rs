@@ -55,8 +55,8 @@ impl Holds<'_> {
         }
     }
 
-    /// Holds back messages during a round of catching up. Missed messages wait too, because they come
-    /// from several places and must be sorted.
+    /// Holds back messages during a round of catching up. The messages that the session has missed wait too,
+    /// because they come from several queues and archives and must be sorted.
     pub fn hold_for_round(&self, now: Instant) {
         let _no_writes = self.csi_buffer.lock();
         if self.stream.awaited_round().is_none() {
@@ -65,8 +65,8 @@ impl Holds<'_> {
         self.stream.apply(StreamEvent::AwaitRound(now));
     }
 
-    /// Ends the hold for the round of catching up that began at `begin`. The missed messages are released
-    /// first, in the order of their archives. See [`StreamEvent::EndRound`].
+    /// Stops holding messages back for the round of catching up that began at `begin`. The missed messages
+    /// are released first, in the order of their archives. See [`StreamEvent::EndRound`].
     pub fn end_round_hold(&self, begin: Instant) {
         let _no_writes = self.csi_buffer.lock();
         if !self.stream.apply(StreamEvent::EndRound(begin)) {
@@ -75,7 +75,7 @@ impl Holds<'_> {
         let missed = std::mem::take(&mut *self.missed.lock());
         self.outbox.reorder_held(|items| {
             let mirror = self.stream.mirror();
-            // sort only if the copy can be sorted alike; during a handover it has other held stanzas
+            // sort only if the session's copy holds back the same stanzas, which it might not in a handover
             if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
                 && let Some(order) = archive_order::restore_missed(items, &missed)
                 && let Some(mirror) = mirror
@@ -87,7 +87,7 @@ impl Holds<'_> {
     }
 
     /// Call this before writing the message `stored` from the mailbox, where it has the time `micros`.
-    /// Releases the missed messages that are older, so that `stored` does not overtake them.
+    /// Releases the held-back messages that are delayed and older, so that `stored` does not overtake them.
     pub fn release_before(&self, stored: &[u8], micros: u64) {
         let _no_writes = self.csi_buffer.lock();
         if self.stream.is_in_handover() || self.stream.awaited_round().is_some() {
@@ -96,13 +96,13 @@ impl Holds<'_> {
         // prefer the time in the archive id, because the mailbox may have given the message a later one
         let micros = archive_order::place_of(stored).map_or(micros, |(_, time)| time);
         let is_older = |held: &[u8]| {
-            // a held message counts as missed only if its `<delay/>` is from this server or its archive
+            // trust a message's age only if it has a `<delay/>` from this server or from its archive
             let archive = archive_order::place_of(held).map(|(by, _)| by);
             stampers(held).any(|from| from == self.jid.domain().as_bytes() || archive == Some(from))
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
         };
-        // Held stanzas that a mailbox never stores, such as events, need not wait for it. They are released
-        // too if an older message follows them.
+        // Held-back stanzas that a mailbox never stores, such as pubsub events, need not wait for the
+        // mailbox. They are released too if a message that is older than `stored` is queued behind them.
         let may_be_stored = |held: &OutboxItem<DeliveryToken>| {
             held.class.is_message()
                 && !matches!(written_attribute(&held.bytes, b" type='"), b"groupchat" | b"headline")
@@ -120,7 +120,7 @@ impl Holds<'_> {
         self.outbox.release_while(|_| due_count.replace(due_count.get().saturating_sub(1)) > 0);
     }
 
-    /// Returns the earliest archive time among the held messages that are in the archive of `owner`.
+    /// Returns the earliest archive time among the held-back messages that are in the archive of `owner`.
     pub fn oldest_held_micros(&self, owner: &str) -> Option<u64> {
         let mut oldest = None;
         self.outbox.reorder_held(|items| {
@@ -172,8 +172,8 @@ impl Holds<'_> {
         }
     }
 
-    /// Releases the held message `dedup_id`, which has arrived again as a missed message. It stays held
-    /// during a round, or if an older message of the same archive is held before it.
+    /// Releases the held-back message `dedup_id`, because it has also arrived among the earlier messages that
+    /// it waits for. It stays held during catching up, or behind an older message of the same archive.
     fn release_repetition(&self, dedup_id: DedupId) {
         let dedup_id = Some(dedup_id);
         let Some(mirror) = self.stream.mirror().filter(|_| self.stream.awaited_round().is_none())
@@ -187,8 +187,8 @@ impl Holds<'_> {
             let places = archive_order::place_of(&item.bytes).zip(place);
             places.is_some_and(|(other, own)| other.0 == own.0 && other.1 < own.1)
         };
-        // take an extra hold for the reordering: otherwise the end of the existing hold could release the
-        // stanzas while the outbox and the copy have different orders
+        // hold the stanzas back once more while reordering: otherwise another task could release them while
+        // the outbox and the session's copy have different orders
         self.outbox.hold_back();
         let is_due = Cell::new(false);
         self.outbox.reorder_held(|items| {
@@ -218,8 +218,8 @@ impl Holds<'_> {
         self.missed.lock().push((mark, source));
     }
 
-    /// Decides whether a stanza that the client has missed must wait for the end of a round, and records the
-    /// stanza for sorting if so. A stanza without a `source` never waits.
+    /// Decides whether a stanza that the client has missed is held back until catching up ends, and records
+    /// the stanza for sorting if so. A stanza without a `source` never waits.
     pub(super) fn rule_for_missed(
         &self,
         item: &mut OutboxItem<DeliveryToken>,
@@ -258,8 +258,8 @@ impl Holds<'_> {
     /// Handles a missed message that turns out to be a duplicate of one that the session already has.
     pub(super) fn note_repetition(&self, dedup_id: DedupId, source: Option<Source>) {
         if let Some(source @ (Source::Queue | Source::BehindGap(_))) = source {
-            // Keep the source that sorts first. A message from before the gap in an inherited queue is
-            // wrongly recorded as `BehindGap` if the session already knew of the gap when it first arrived.
+            // Keep the source that sorts first. If the predecessor had already said that it skips stanzas, a
+            // message from before the skipped ones was wrongly recorded as `BehindGap` at first.
             let mut missed = self.missed.lock();
             let known = missed
                 .iter_mut()
@@ -271,7 +271,7 @@ impl Holds<'_> {
         self.release_repetition(dedup_id);
     }
 
-    /// Sorts `held_back` as the end of a round would. Used for stanzas that leave the session in mid-round.
+    /// Sorts `held_back` as `end_round_hold` would. For stanzas that leave the session during catching up.
     pub(super) fn restore_order(&self, held_back: &mut Vec<OutboxItem<DeliveryToken>>) {
         let missed = self.missed.lock();
         if !missed.is_empty() {
@@ -280,8 +280,8 @@ impl Holds<'_> {
     }
 }
 
-/// A guard that holds back a session's new messages, so that messages from the offline store are
-/// delivered first. Dropping the guard releases the new messages, with stamps if they are late.
+/// A guard that holds back a session's new messages, so that messages from the offline store are delivered
+/// first. Dropping the guard releases the new messages, with a `<delay/>` if they are old.
 #[derive(Debug)]
 #[must_use]
 pub struct MessageHold {
@@ -297,7 +297,7 @@ impl Drop for MessageHold {
     }
 }
 
-/// Stamps the messages that have become late in the queue of the session `jid`.
+/// Adds a `<delay/>` to each archived message in the queue of `jid` that is at least a second old.
 pub(super) fn stamp_late(
     items: &mut [OutboxItem<DeliveryToken>],
     mirror: Option<&Arc<SessionMirror>>,
@@ -341,8 +341,8 @@ fn flow_of(stanza: &[u8]) -> u64 {
     flow.finish()
 }
 
-/// Whether a message answers an archive query (XEP-0313 §4.2). A hold treats such a message like an IQ, so
-/// that the query need not wait. A `<result/>` is always the only child of its message.
+/// Whether a message answers an archive query (XEP-0313 §4.2). Such a message is held back only like an IQ,
+/// so that the query need not wait. A `<result/>` is always the only child of its message.
 fn is_archive_result(message: &[u8]) -> bool {
     behind_tag(message).starts_with(ARCHIVE_RESULT_START)
 }

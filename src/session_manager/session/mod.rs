@@ -1,7 +1,7 @@
 //! A client session on this node: its address, its outbox (the queue of data for the client), its row in the
 //! session table, and the presence that it has sent and received.
 //!
-//! The parts of a session are its `stream`, its `presence` and its `holds`.
+//! Submodules: `stream` (resumption), `presence`, and `holds` (delays new stanzas behind earlier ones).
 
 mod holds;
 mod presence;
@@ -131,7 +131,7 @@ pub struct BoundSession {
 
 impl Drop for BoundSession {
     fn drop(&mut self) {
-        // end any hold for a round: after a failed resumption, the connection goes on using this outbox
+        // release what waits for catching up: after a failed resumption, the connection keeps this outbox
         if self.stream.awaited_round().is_some() {
             self.outbox.release();
         }
@@ -236,7 +236,7 @@ impl BoundSession {
         self.row.lock().flags & DISCONNECTED != 0
     }
 
-    /// Records that the session has received all stanzas with this id, and tells the backup node.
+    /// Adds `dedup_id` to the ids that the session has received, here and on the backup node.
     pub fn note_seen(&self, dedup_id: DedupId) {
         if self.remember(dedup_id) {
             self.stream.record(SessionStep::Seen(Some(dedup_id)));
@@ -255,8 +255,8 @@ impl BoundSession {
         self.id_of_copied_iq(stanza).is_some_and(|id| self.dedup_window().contains(id))
     }
 
-    /// Derives an id from the bytes of an IQ and this session's number. The number makes the id invalid in a
-    /// successor, which might get an identical but new IQ much later.
+    /// Derives an id from the bytes of an IQ and this session's number. With the number, a successor does not
+    /// mistake an identical but new IQ for a repetition.
     fn id_of_copied_iq(&self, stanza: &[u8]) -> Option<DedupId> {
         StanzaClass::of(stanza)
             .is_iq()
@@ -304,7 +304,7 @@ impl BoundSession {
         let csi_buffer = self.csi_buffer.lock();
         let mirror = self.mirror().filter(|_| csi_buffer.state == CsiState::Disconnected);
         let Some(mirror) = mirror else { return 0 };
-        // only messages that are in the copy are dropped, so that the copy and the outbox stay equal
+        // drop only messages that the session's copy has too, so that it stays equal to the outbox
         let copied: HashSet<DedupId> = mirror.copy(|copy| {
             let queued = copy.ready.iter().filter_map(|(_, dedup_id)| *dedup_id);
             queued.filter(|dedup_id| dedup_ids.contains(dedup_id)).collect()
@@ -313,14 +313,14 @@ impl BoundSession {
             item.token.dedup_id().is_some_and(|id| copied.contains(&id))
                 && matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored())
         });
-        // forget the ids, because the sender of a refused message might send it again
+        // forget the ids, because a message that the mailbox has refused might be sent again
         self.dedup_window().remove_all(items.iter().filter_map(|item| item.token.dedup_id()));
         let count = items.len();
         items.into_iter().for_each(|item| item.token.stored());
         count
     }
 
-    /// Returns the ids in the deduplication window whose messages the client has acknowledged.
+    /// Returns the remembered deduplication ids of the messages that the client has acknowledged.
     pub fn delivered_ids(&self) -> Vec<EncodedId> {
         let ids = self.dedup_window().dedup_ids();
         let queued = self.queued_ids();
@@ -380,7 +380,7 @@ impl BoundSession {
         self.stream.described(&self.presence.lost_sessions)
     }
 
-    /// Returns the roster as this client was shown it. Empty if the stream was or is in another session too.
+    /// Returns the roster as this session has sent it to the client. Empty after a handover or an adoption.
     pub fn shown_roster(&self) -> ShownRoster {
         let is_shared = self.row.lock().flags & CONTINUED != 0;
         if is_shared || self.stream.is_handed_over() {
@@ -400,8 +400,7 @@ impl BoundSession {
         self.stream.described(&self.pep_interests)
     }
 
-    /// Returns the `ClientTokens` of a client without stream management. The first call creates them by
-    /// `new`.
+    /// Returns the source of delivery tokens for a client without stream management. `new` creates it once.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
@@ -443,13 +442,13 @@ impl BoundSession {
         self.pending_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records that a change of the client is on this node's disk, or has failed.
+    /// Records that a change that the client has made to its account is on this node's disk, or has failed.
     pub fn end_account_change(&self) {
         self.pending_changes.fetch_sub(1, Ordering::Release);
         self.stream.life_changed.notify_waiters();
     }
 
-    /// Waits until [`Self::has_pending_change`] is false. This also waits for the client's archive queries.
+    /// Waits until [`Self::has_pending_change`] is false. A query that follows a change counts as one too.
     pub async fn wait_for_changes(&self) {
         self.stream.wait_for(|_| !self.has_pending_change()).await;
     }
@@ -471,8 +470,8 @@ impl BoundSession {
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id.is_some_and(|id| self.dedup_window().contains(id)) {
-            // mark the duplicate as written at once: a fetch from the mailbox waits for this mark, and must
-            // not be delayed by the backup node
+            // report the duplicate as written now, without waiting for the backup node: the task that
+            // delivers offline messages waits for this report
             token.note_written();
             if matches!(token.duty(), Some(Duty::OfflineCopy(_))) {
                 // the mailbox keeps its row until the client acknowledges the message that arrived first
@@ -492,8 +491,8 @@ impl BoundSession {
         {
             self.note_seen(fetched);
         }
-        // Check for lateness by cluster time first, so that a fast local clock makes no message late. Skip
-        // this check after a standstill, because cluster time can lag then.
+        // Decide by cluster time whether the message might need a `<delay/>`, so that a fast local clock
+        // causes none. Skip this check after a standstill, because cluster time can lag then.
         let may_be_late = |durable: &DurableTables| {
             is_late_at(&bytes, dedup_id, || durable.cluster_time_millis())
                 || durable.cluster().standstill.is_unsettled()
@@ -517,9 +516,8 @@ impl BoundSession {
         result
     }
 
-    /// Adds a `<delay/>` to `message` if it is late, and then also to the late messages of the same sender
-    /// that are already queued. Otherwise a client would date those by their arrival, and show them after
-    /// `message`.
+    /// Adds a `<delay/>` to `message` if it has waited a second or more, and then also to such messages of
+    /// the same sender in the queue. Otherwise a client would date those by their arrival, after `message`.
     fn stamp_with_earlier(
         &self,
         message: &mut Bytes,
@@ -527,20 +525,20 @@ impl BoundSession {
         csi_buffer: &CsiBuffer,
     ) {
         let domain = self.jid.domain();
-        // a sleeping client's earlier messages get their stamps later, when it resumes
+        // a sleeping client's earlier messages get their `<delay/>` when it resumes
         if !stamp_if_late(message, dedup_id, domain) || csi_buffer.state == CsiState::Disconnected {
             return;
         }
         let sender = written_sender(message);
         self.outbox.change_ready(|items| {
-            // stop at the latest stamped message: the earlier ones were checked when it got its stamp
+            // stop at the latest message with a `<delay/>`: the earlier ones were checked when it got that
             let mut earlier: Vec<&mut OutboxItem<DeliveryToken>> = items
                 .iter_mut()
                 .rev()
                 .filter(|item| item.class.is_message() && written_sender(&item.bytes) == sender)
                 .take_while(|item| !stampers(&item.bytes).any(|from| from == domain.as_bytes()))
-                // only archived messages can be late; this filter avoids needless id lookups, which read the
-                // whole copy
+                // only an archive id shows a message's age; skipping the others avoids lookups of
+                // deduplication ids, which read the session's whole copy
                 .filter(|item| memchr::memmem::find(&item.bytes, b"<stanza-id ").is_some())
                 .collect();
             if let Some(mirror) = self.mirror().filter(|_| !earlier.is_empty()) {
@@ -585,7 +583,7 @@ impl BoundSession {
                 self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token, class })));
             return full.map(|()| SessionWriteOutcome::Written);
         }
-        // stamp a message for a disconnected client now, so that the session's copy has the stamp too
+        // a message for a disconnected client gets its `<delay/>` now, so that the session's copy has it too
         let stamp = || stamped(&bytes, dedup_id, self.jid.domain(), SystemTime::now());
         let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
         let is_reported = is_disconnected || self.stream.was_notified();
@@ -640,20 +638,20 @@ impl BoundSession {
         Ok(())
     }
 
-    /// The holds of this session, which delay new stanzas while earlier ones are on their way.
+    /// Returns the methods that hold new stanzas back while earlier ones are still on their way.
     pub fn holds(&self) -> Holds<'_> {
         let Self { missed, jid, outbox, stream, csi_buffer, .. } = self;
         Holds { missed, jid, outbox, stream, csi_buffer }
     }
 
-    /// Queues a stanza that must wait until all holds have ended, such as one that the predecessor had held
-    /// back. Later stanzas of the same sender wait behind it. Exception: if it is an IQ from the server, such
-    /// as a ping, the server's later answers do not wait.
+    /// Queues a stanza that must wait as long as the session holds any stanzas back, such as one that the
+    /// predecessor had held back. Later stanzas of the same sender wait behind it. Exception: if it is an IQ
+    /// from the server, such as a ping, the server's later answers do not wait.
     pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: Option<DedupId>) {
         self.holds().hold_again(item, dedup_id, || self.adopted_stamp());
     }
 
-    /// Adds a `<delay/>` to the queued messages that have become late while the connection was not writing.
+    /// Adds a `<delay/>` to the queued messages that have grown old while the connection was not writing.
     pub fn stamp_waiting(&self) {
         self.outbox.change_ready(|items| stamp_late(items, self.mirror(), &self.jid));
     }
@@ -700,8 +698,8 @@ impl BoundSession {
     }
 
     /// Like [`Self::write_missed`], for a stanza that was meant for the lost session with the bind stamp
-    /// `stamp`. The stamp is needed because, after a handover within the lost node, one adopted session
-    /// continues two lost sessions.
+    /// `stamp`. After a handover within the lost node, one adopted session continues two lost sessions, and
+    /// `stamp` keeps their stanzas in order.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -711,14 +709,14 @@ impl BoundSession {
         dedup_id: Option<DedupId>,
         stamp: u64,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        // If the lost session's queue had a gap, this stanza belongs after the gap. It was still on its way
-        // to the lost node, so it is sorted after the stanzas that the lost node had held back.
+        // If the lost session still lacked stanzas of its predecessor (a gap), this stanza belongs after
+        // those. It never reached the lost node, so it also follows the stanzas that were held back there.
         let is_later = self.stream.is_behind_gap() && self.stream.is_being_adopted();
         let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
         self.queue_missed(item, dedup_id, Some(source))
     }
 
-    /// Returns the bind stamp of the lost session from whose copy this one was made: its own stamp minus 1.
+    /// Returns the bind stamp of the lost session that this one has adopted, which is 1 less than this one's.
     pub fn adopted_stamp(&self) -> u64 {
         self.row.lock().bound.saturating_sub(1)
     }
@@ -750,7 +748,7 @@ impl BoundSession {
         self.queue_missed(item, dedup_id, Some(Source::Archive))
     }
 
-    /// Like [`Self::write_missed`], but the message does not wait for the end of a round.
+    /// Like [`Self::write_missed`], but the message is not held back during a round of catching up.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -762,7 +760,7 @@ impl BoundSession {
         self.queue_missed(item, dedup_id, None)
     }
 
-    /// Queues a stanza that the client has missed. It waits for the end of a round only if it has a `source`.
+    /// Queues a stanza that the client has missed. Only with a `source` is it held back during catching up.
     fn queue_missed(
         &self,
         mut item: OutboxItem<DeliveryToken>,
@@ -812,8 +810,8 @@ impl BoundSession {
         self.outbox.put_back(items);
     }
 
-    /// Filters the undelivered `items`, and returns the stanzas that may go to another session. Adds the
-    /// deduplication id to each message, so that the client's next session can recognise it.
+    /// Returns those of the undelivered `items` that may go to another session. Adds the deduplication id to
+    /// each message, so that the client's next session can recognise it.
     pub fn leftovers(
         &self,
         mut items: Vec<OutboxItem<DeliveryToken>>,
@@ -879,8 +877,8 @@ impl BoundSession {
 }
 
 /// Derives an id from the content of an IQ or a subscription stanza, because these have no deduplication id
-/// in a queue. Two separate stanzas with equal content get the same id. So the id is used only to tell which
-/// stanzas a lost node has already handed over.
+/// in a queue. Two separate stanzas with equal content get the same id. So the id is used only to drop
+/// repetitions when two sessions of one stream have the same stanza.
 pub fn content_id(stanza: &[u8]) -> Option<DedupId> {
     let class = StanzaClass::of(stanza);
     let is_subscription = class.is_presence()
@@ -894,13 +892,13 @@ pub fn may_wake(stanza: &[u8]) -> bool {
         || is_iq_set(stanza) && memchr::memmem::find(stanza, JINGLE.as_bytes()).is_some()
 }
 
-/// Whether a stanza that this server has written is an IQ of the type `set`, such as a roster push.
+/// Whether a stanza that this server has serialised is an IQ of the type `set`, such as a roster push.
 fn is_iq_set(stanza: &[u8]) -> bool {
     written_attribute(stanza, b" type='") == b"set"
 }
 
-/// If `message` is a result of an archive query, reads the archive id in it. Returns the id that marks the
-/// archived message as [fetched](DedupId::fetched_from), and its time in milliseconds.
+/// If `message` is a result of an archive query, returns the id under which the session records that its
+/// client has [fetched](DedupId::fetched_from) the archived message, and that message's time in milliseconds.
 fn fetched_id_in(message: &[u8]) -> Option<(DedupId, u64)> {
     let id = written_attribute(behind_tag(message).strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
     let number = |digits: &[u8]| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();

@@ -16,7 +16,7 @@ use crate::delivery_token::DeliveryToken;
 use crate::written_stanza::written_attribute;
 
 /// Records who has got presence from a session, and whose presence the session has got, so that the server
-/// can correct either later. This state is part of the session's description.
+/// can correct either later. This state is sent to the backup node.
 #[derive(Debug, Default)]
 pub(super) struct SessionPresence {
     pub(super) sent: Mutex<SentPresence>,
@@ -44,12 +44,12 @@ pub struct SentPresence {
     /// For each user of this server in `directed_to`, the content of the directed presence that this user was
     /// sent. Known only to this node.
     pub directed_content: BTreeMap<Jid, Bytes>,
-    /// The viewers: the subscribers that might have got `last`, as hashes. Known only to this node.
+    /// Hashes of the presence subscribers that might have got `last`. Known only to this node.
     pub viewers: BTreeSet<u64>,
-    /// Maps a viewer to the home node that has already told it that this session is unavailable. The viewer
-    /// stays in `viewers`, because that presence might get lost. Known only to this node.
+    /// The subscribers in `viewers` that a home node has told that this session is unavailable, each with
+    /// that node. They stay in `viewers`, because that presence might get lost. Known only to this node.
     pub told_viewers: BTreeMap<u64, NodeId>,
-    /// When `last` was last broadcast, or sent to a viewer. Known only to this node.
+    /// When `last` was last broadcast, or sent to a subscriber. Known only to this node.
     pub shown_at: Option<Instant>,
 }
 

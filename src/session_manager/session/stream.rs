@@ -17,13 +17,14 @@ use crate::stream_life::{
     Successor, Suspension,
 };
 
-/// A session's [`StreamLife`], shared between tasks. Changes to its `StreamFacts` go to the backup node.
+/// The state machine of a session's stream, shared between tasks. Changes to the state that a resumption
+/// needs go to the backup node.
 #[derive(Debug, Default)]
 pub struct SessionStream {
     /// No other lock is taken while this one is held.
     life: Mutex<StreamLife>,
     pub(super) life_changed: Notify,
-    /// Set if the stream can be resumed.
+    /// Keeps the session's copy current. Set only if the stream can be resumed.
     pub(super) mirror: OnceLock<Arc<SessionMirror>>,
 }
 
@@ -63,7 +64,7 @@ impl SessionStream {
         self.life.lock().inheritance().map(|inheritance| inheritance.part)
     }
 
-    /// Whether the stanzas that now arrive from the predecessor [follow a gap](InheritedPart::BehindGap).
+    /// Whether the predecessor has skipped stanzas that it lacks, and is now sending the ones after them.
     pub fn is_behind_gap(&self) -> bool {
         self.inherited_part() == Some(InheritedPart::BehindGap)
     }
@@ -112,7 +113,7 @@ impl SessionStream {
         self.life.lock().is_leaving()
     }
 
-    /// Reads the facts of the stream. `None` if it cannot be resumed. `read` must take no lock.
+    /// Reads the state that moves with the stream. `None` if it is not resumable. `read` must take no lock.
     pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> Option<T> {
         self.life.lock().facts().map(read)
     }
@@ -128,7 +129,7 @@ impl SessionStream {
         self.suspension().is_some_and(|suspension| suspension.pushed.is_some())
     }
 
-    /// Returns the origin of an adopted session. `None` if it was not adopted, or the client has resumed it.
+    /// Says from which lost node the session was adopted. `None` if it was not, or the client has resumed it.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.facts(StreamFacts::adoption)?
     }
@@ -154,8 +155,8 @@ impl SessionStream {
         self.life.lock().has_gap()
     }
 
-    /// Whether the session's row stays in the table after the session is released, until the handover ends.
-    /// Otherwise a third node might learn of the row's removal before it learns of the successor.
+    /// Whether the ended session keeps its row in the session table until its handover to another node is
+    /// over. Otherwise a third node might learn of the row's removal before it learns of the successor.
     pub(crate) fn keeps_row(&self) -> bool {
         self.role().successor() == Some(Successor::Remote)
     }
@@ -189,7 +190,7 @@ impl SessionStream {
     }
 }
 
-/// Lock guard for a field of a session's description. Changes made through it are sent to the backup node.
+/// Lock guard for a field that the session's copy includes. Changes made through it go to the backup node.
 #[derive(Debug)]
 pub struct DescribedPart<'a, T> {
     guard: MutexGuard<'a, T>,
