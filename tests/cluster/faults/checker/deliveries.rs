@@ -20,11 +20,6 @@ pub const MEETING_TIME_MAX: Duration = Duration::from_millis(1_500);
 /// How long before a fault a message may have been written that is still on its way.
 const TRANSIT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// While its node knows of no absence, a session remembers this many deduplication ids, and all that are
-/// younger than `RECENT_TIME`. Both are the server's values, from `session_manager/dedup`.
-const DEDUP_IDS_MIN: usize = 512;
-const RECENT_TIME: Duration = Duration::from_secs(10);
-
 /// A message, the index of its device, and its place among the messages of that device.
 #[derive(Clone, Copy)]
 struct Origin<'a> {
@@ -194,7 +189,7 @@ fn back_at(history: &History, past: &PastFault, node: IpAddr) -> SystemTime {
 
 /// The messages that a session has got twice. After a resumption, one may come again that
 /// [no other node knew to be written](is_uncopied). It has the same archive id, unless its sender had to
-/// send it again too. A replaced node may bring one again that the session [has forgotten](is_forgotten).
+/// send it again too.
 pub fn repeated(history: &History) -> Vec<String> {
     let origins = origins(history);
     let mut found = Vec::new();
@@ -203,9 +198,6 @@ pub fn repeated(history: &History) -> Vec<String> {
         for again in device.receipts.iter().filter(|receipt| !receipt.is_fetched) {
             let text = again.seen.text.as_str();
             let Some(first) = latest.insert((again.session, text), again) else { continue };
-            if is_forgotten(history, &device.receipts, first, again) {
-                continue;
-            }
             let is_resent = origins.get(text).is_some_and(|origin| origin.sent.is_resent);
             if first.connection == again.connection
                 || !is_uncopied(history, first.passage, again.passage.at)
@@ -217,22 +209,6 @@ pub fn repeated(history: &History) -> Vec<String> {
         }
     }
     found
-}
-
-/// Whether `again` comes from the round of a replaced process, and the session may have dropped the id of
-/// `first` by then. The other nodes cannot know of that process, so their sessions keep no extra ids for it.
-fn is_forgotten(history: &History, receipts: &[Receipt], first: &Receipt, again: &Receipt) -> bool {
-    let at = again.passage.at;
-    let is_replacement =
-        |past: &PastFault| past.fault == Fault::ReplaceIsolated && past.affects(at);
-    let earlier = receipts.iter().filter(|it| it.session == again.session && it.passage.at < at);
-    // a fetched message has one id, and gets two more from a round
-    let id_count: usize = earlier.map(|it| if it.is_fetched { 3 } else { 1 }).sum();
-    history.faults.iter().any(is_replacement)
-        && again.stamp.is_some()
-        && first.seen.id == again.seen.id
-        && first.passage.at + RECENT_TIME < at
-        && id_count > DEDUP_IDS_MIN
 }
 
 /// Whether the node of `delivery` was lost before `end`, and before its next batch had reached the backup
@@ -451,23 +427,5 @@ mod tests {
             |all| all.faults[0].time.start = time(9_970),
         ];
         check(repeated, &repeated_after_a_kill(), &near_misses);
-    }
-
-    #[test]
-    fn replaced_node_may_repeat_only_what_the_session_has_forgotten() {
-        let first = receipt("a", passage(2, 10_001), None);
-        let fetched = Receipt { is_fetched: true, ..first.clone() };
-        let again = receipt("a", passage(2, 21_000), Some(10_000));
-        let mut allowed = history(Fault::ReplaceIsolated, 17_000, [first, again]);
-        allowed.devices[1].receipts.splice(1..1, vec![fetched; 171]);
-        let near_misses: [Change; 6] = [
-            |all| last(all).stamp = None,
-            |all| last(all).seen.id = Some("other".into()),
-            |all| last(all).passage.at = time(20_000),
-            |all| last(all).passage.at = time(24_000),
-            |all| all.faults[0].fault = Fault::Isolate,
-            |all| drop(all.devices[1].receipts.remove(1)),
-        ];
-        check(repeated, &allowed, &near_misses);
     }
 }

@@ -62,8 +62,7 @@ pub enum Invariant {
     /// A session gets the messages from one session to one address in their order, unless the earlier
     /// one is out of reach.
     Arrival,
-    /// A session gets no message twice, unless its node was lost just as it had written it, or a
-    /// replaced node brings one that the session has forgotten.
+    /// A session gets no message twice, unless its node was lost just as it had written it.
     Once,
     /// Every node knows exactly one session of each device.
     Sessions,
