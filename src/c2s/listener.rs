@@ -203,7 +203,7 @@ impl C2sListener {
         Arc::clone(&settings)
     }
 
-    /// The TLS configuration for STARTTLS with a local domain.
+    /// The TLS configuration for a client that sends `<starttls/>`. `domain` must be a served domain.
     pub(super) fn starttls(&self, domain: &str) -> Option<Arc<ServerConfig>> {
         let mut configs = self.starttls.lock();
         if !configs.contains_key(domain) {
@@ -247,8 +247,8 @@ impl C2sListener {
         }
     }
 
-    /// Lets this node accept BOSH sessions, and streams from other nodes. The returned future waits for the
-    /// node's shutdown, and then makes the node refuse both.
+    /// From this call on, the node accepts BOSH sessions and takes over streams from other nodes. The caller
+    /// must run the returned future, which stops both when the node begins to shut down.
     pub fn keep_streams(self: Arc<Self>, mut drain: ShutdownWatch) -> impl Future<Output = ()> {
         *self.shutdown.lock() = Some(drain.clone());
         async move {

@@ -17,7 +17,7 @@ use crate::stream_life::StreamFacts;
 /// Only a client that has sent directed presence to hundreds of very long addresses exceeds it.
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
 
-/// This byte ends an encoded description, after `numbering`, if [`StreamFacts::has_merged`] is true.
+/// Appended to an encoded description, after `numbering`, to say that [`StreamFacts::has_merged`] is true.
 const MERGED: u8 = 1;
 
 /// The state of a resumable session, without its queue and its counts.
@@ -29,11 +29,11 @@ pub struct SessionDescription {
     pub facts: StreamFacts,
     /// Where the client has connected from.
     pub address: SocketAddr,
-    /// Distinguishes the account from others that had its name.
+    /// Tells the session's account from a removed or a later account of the same name.
     pub incarnation: Option<u32>,
     /// The bind stamp of the session's row.
     pub bound: u64,
-    /// Whether the row is marked as disconnected.
+    /// Whether the session's row in the session table has the flag `DISCONNECTED`.
     pub is_asleep: bool,
     /// The hash of the client's capabilities (XEP-0115), and the PEP nodes whose events the client wants.
     pub interests: (Box<str>, Vec<Box<str>>),
@@ -74,7 +74,7 @@ impl SessionDescription {
         (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
     }
 
-    /// Decodes the description in `copy`, and adds the deduplication ids of its delivered and queued
+    /// Decodes the description in `copy`. Fills its `dedup_ids` from the copy's delivered and queued
     /// messages.
     pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
         let (mut description, rest) = postcard::take_from_bytes::<Self>(&copy.description).ok()?;

@@ -102,8 +102,8 @@ pub const PUSH_SENT: Service<SessionNumber, ()> =
 /// The session rows of one account, each with the node and the number of its session.
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 
-/// State that is not part of a session's copy, but must reach a backup node no later than the session's
-/// stanzas do. The push extension uses this for the message counts in its notifications.
+/// Lets an extension send its own data to a backup node just before the stanzas of a session go there. The
+/// push extension uses this to send its count of the messages that wait for each client.
 pub trait AheadOfCopies: Debug + Send + Sync {
     /// Sends the pending changes of the state. Called just before each batch goes to a backup node.
     fn send_ahead(&self, cluster: &Arc<Cluster>);
@@ -127,7 +127,7 @@ pub struct SessionRegistry {
     pub orders: StreamOrders,
     /// The copies of ended sessions, which stay on the backup nodes until their messages are safe.
     pub ended_copies: Arc<EndedCopies>,
-    /// Sends the push extension's message counts to the backup nodes before each batch.
+    /// The push extension's hook that runs before each batch goes to a backup node.
     pub ahead_of_copies: OnceLock<Arc<dyn AheadOfCopies>>,
     /// Whether a round of catching up is due or running, because sessions might have missed stanzas.
     pub is_catching_up: AtomicBool,
@@ -200,9 +200,9 @@ impl SessionRegistry {
         Ok(session)
     }
 
-    /// Creates the session that replaces an old one when a client resumes its stream (XEP-0198).
-    /// `handover` is the state of the old session. Other nodes do not see the new session until
-    /// [`Self::publish`] is called. `bound` is its bind stamp.
+    /// Creates the successor of a session whose client resumes its stream (XEP-0198). `handover` is the old
+    /// session's state, and `bound` is the successor's bind stamp. Other nodes do not see the successor until
+    /// [`Self::publish`] is called.
     pub fn resume(
         &self,
         handover: SessionHandover,
@@ -216,7 +216,7 @@ impl SessionRegistry {
         session
     }
 
-    /// Tells the successor `session` which PEP events its client wants, according to `description`.
+    /// Copies the list of PEP nodes whose events the client wants from `description` to the new `session`.
     pub fn restore_interests(&self, session: &BoundSession, description: &SessionDescription) {
         let (caps_hash, nodes) = &description.interests;
         // skip an empty list: the client might not have answered the query for its capabilities yet
@@ -235,13 +235,13 @@ impl SessionRegistry {
         *session.pep_interests() = PepInterests { caps_hash: caps_hash.clone(), nodes };
     }
 
-    /// Sets whether sessions remember more deduplication ids, because a round of catching up might offer them
-    /// messages that they already have.
+    /// Sets whether a round of catching up might come. While that is so, sessions remember more deduplication
+    /// ids, because the round might offer them messages that they already have.
     pub fn remember_more_ids(&self, is_needed: bool) {
         self.extra_ids.share(is_needed.then(|| self.count()));
     }
 
-    /// Whether a round of catching up might come, as last set by [`Self::remember_more_ids`].
+    /// Whether nodes are or were apart, so that a round of catching up might come.
     pub fn may_have_to_catch_up(&self) -> bool {
         self.extra_ids.are_needed()
     }
@@ -254,7 +254,8 @@ impl SessionRegistry {
         self.publish(session);
     }
 
-    /// Raises the bind stamp of `session` above that of `predecessor`, if needed. Call this before `publish`.
+    /// Makes sure that `session` has a higher bind stamp than `predecessor`, so that all nodes take `session`
+    /// for the later one. Call this before `publish` sends the row to them.
     pub fn stamp_after(&self, session: &BoundSession, predecessor: SessionRef) {
         for TableEntry { owner, number, row } in self.of(session.jid.as_jid().bare_str()) {
             if (SessionRef { owner, number }) == predecessor && row.bound >= session.row().bound {
@@ -263,8 +264,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Whether the session `entry` had a successor that has ended since. The client has then left, although
-    /// the row of `entry` still exists.
+    /// Whether a later session has replaced the session `entry`, and has then ended. If so, the client is
+    /// gone, although the row of `entry` still exists.
     pub fn has_outlived_successor(&self, entry: &TableEntry<SessionRow>) -> bool {
         let account = entry.row.jid.split('/').next().unwrap_or_default();
         let is_later = |other: &TableEntry<SessionRow>| {
@@ -279,8 +280,8 @@ impl SessionRegistry {
         self.close(session, &conflict::SessionCloseReason::Replaced.stream_error());
     }
 
-    /// Tells the client's disconnected session that a push notification was sent to the client. From then on,
-    /// the session waits only `resume_time_max` for the client, not the longer time for clients with push.
+    /// Call this after sending a push notification to a client. Its disconnected session then waits only for
+    /// another `resume_time_max`, instead of `resume_time_with_push_max`.
     pub fn note_push(&self, account: &BareJid, resource: &str) {
         for entry in self.of(account.as_str()) {
             let is_client = entry.row.jid.split_once('/').is_some_and(|(_, own)| own == resource);
@@ -336,8 +337,8 @@ impl SessionRegistry {
             } else {
                 self.cluster.remove_row(number);
             }
-            // until its handover ends, a handed-over session keeps its copy current, and goes on waiting for
-            // any stanzas of its own predecessor
+            // Stop waiting for a predecessor's stanzas, and stop updating the copy. A session that was handed
+            // over goes on with both until its handover ends.
             if !session.stream.is_handed_over() {
                 session.stream.apply(StreamEvent::EndInheritance);
                 session.stream.end_mirror();
@@ -419,13 +420,14 @@ impl SessionRegistry {
         (entries, hidden)
     }
 
-    /// Like [`Self::of`], but for choosing which sessions get a stanza. If the latest session of a full JID
-    /// continues the stream of an earlier session, the result differs:
-    /// - If the latest session was adopted and not resumed, and its original on a live node has another
-    ///   priority or carbons flag, the original is returned instead.
-    /// - If it was adopted and not resumed, and its node is lost, this node's own session of the stream is
-    ///   returned instead.
-    /// - Otherwise it is returned with the highest priority and the carbons flag of the earlier sessions.
+    /// Returns the sessions among which the recipients of a stanza are chosen. Usually these are the sessions
+    /// of [`Self::of`]. But a stream can have several sessions, and the client might still use an earlier
+    /// one. So the latest session gets the highest priority of them all, and carbons if any of them has
+    /// carbons.
+    ///
+    /// If the latest session was adopted and not resumed, another session takes its place in two cases:
+    /// - The original is on a live node, and differs in priority or carbons flag: the original is returned.
+    /// - The adopting node is lost, and this node has a session of the stream: that session is returned.
     pub fn candidates(&self, account: &str) -> SessionEntries {
         let (mut entries, hidden) = self.latest_and_hidden(account);
         for entry in &mut entries {
@@ -453,10 +455,10 @@ impl SessionRegistry {
     /// The sessions that get a stanza for the full JID `jid`. Use this for a stanza that would not be routed
     /// again if the session's node were lost.
     ///
-    /// Normally the result is the latest session. But that session might continue a stream that this node
-    /// still serves, and its node might be lost before the two sessions are merged. So a message goes to both
-    /// sessions, and the merge drops the duplicate. Any other stanza goes to the session that the client has
-    /// used last: this node's session, if the latest one was adopted and has not been resumed.
+    /// Usually this is only the latest session. But a stream can have one session here and a later one on
+    /// another node, and that node might be lost before the merge. A message then goes to both sessions, and
+    /// the merge drops the duplicate. Other stanzas go only to the session that the client has used last.
+    /// That is the later session, unless it was adopted and not resumed.
     pub fn recipients(&self, jid: &Jid, is_message: bool) -> SessionEntries {
         let mut entries = self.cluster.tables().sessions.find_reachable(jid.bare_str());
         entries.retain(|entry| *entry.row.jid == *jid.as_str());
@@ -549,8 +551,7 @@ impl SessionRegistry {
         sessions.len()
     }
 
-    /// Returns up to `sessions_max` sessions of this node for which `is_wanted` is true, in any order. To
-    /// close all such sessions in batches, close the returned ones and call this function again.
+    /// Returns up to `sessions_max` sessions of this node for which `is_wanted` is true, in any order.
     pub fn some_local(
         &self,
         sessions_max: usize,
@@ -560,8 +561,8 @@ impl SessionRegistry {
         wanted.take(sessions_max).map(|entry| Arc::clone(entry.value())).collect()
     }
 
-    /// Removes a session from the session table, and asks its client to reconnect to another node with the
-    /// stream error `error`. Queued stanzas are still written, and the client's last stanzas are still
+    /// Removes a session from the session table, and sends its client `error`, a stream error that asks it to
+    /// reconnect to another node. Queued stanzas are still written, and the client's last stanzas are still
     /// handled (RFC 6120 §4.4).
     pub fn move_away(&self, session: &BoundSession, error: &StreamError) {
         self.release(session);
@@ -589,8 +590,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Adds to `replaced` the earlier sessions of the client that has resumed in `successor`.
-    /// `close_conflicting` would miss them if the successor's row has already left the session table.
+    /// A client has resumed in `successor`: records that its earlier sessions are replaced.
+    /// `close_conflicting` records that too, but only if the successor's row is still in the session table.
     fn note_predecessors(&self, account: &str, successor: &SessionRow) {
         for entry in self.cluster.tables().sessions.find_reachable(account) {
             if entry.row.jid == successor.jid
@@ -608,8 +609,8 @@ impl SessionRegistry {
         accounts.iter().for_each(|account| self.close_conflicting(account));
     }
 
-    /// Closes the account's sessions on this node that a newer session with the same full JID has replaced,
-    /// and those beyond the newest `sessions_per_user_max`.
+    /// Closes a session of the account on this node if a newer session has the same full JID. Also closes the
+    /// oldest ones if the account has more than `sessions_per_user_max`.
     pub fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);
@@ -632,10 +633,10 @@ impl SessionRegistry {
                 && rival.owner != self.me()
             {
                 if session.stream.apply(StreamEvent::Contest) {
-                    // If `session` was adopted, record here that the later session, `rival`, has replaced it,
-                    // because the row of `rival` might have arrived before the adoption. Skip this if both
-                    // have the same bind stamp: `rival` is then adopted too, and `has_outlived_successor`
-                    // would mistake it for an ended successor.
+                    // Record that `rival` has replaced an adopted `session`. The row of `rival` might have
+                    // arrived before the adoption, when there was no session to record. If the bind stamps
+                    // are equal, `rival` is only a second adoption. Record nothing then:
+                    // `has_outlived_successor` would find no later row, and conclude that the client is gone.
                     if session.stream.adoption().is_some()
                         && rival.row.bound > to_close.entry.row.bound
                     {
@@ -705,10 +706,10 @@ pub fn bound_at(stamp: u64) -> u64 {
     stamp >> STAMP_COUNTER_BITS
 }
 
-/// Returns the original session of `later`, if `later` was adopted and not resumed, and the two differ in
-/// priority or carbons flag. `hidden` lists the earlier sessions, the earliest first. Such a difference means
-/// that the client has changed the original since the copy was made. So the original must decide which
-/// messages the client gets: the merge cannot pass on a message that the adopted session never got.
+/// If `later` was adopted and not resumed, looks for its original in `hidden` (earliest first). Returns the
+/// original only if the client has changed its priority or carbons flag there since the copy was made. The
+/// old values in `later` must then not decide who gets a message: if they exclude `later`, neither session
+/// gets the message, and the merge cannot make up for that.
 fn changed_original<'a>(
     later: &SessionRow,
     mut hidden: impl Iterator<Item = &'a TableEntry<SessionRow>>,

@@ -14,7 +14,8 @@ const PUSHES_MAX: usize = 16;
 pub struct ShownRoster {
     /// The hash of the items in the last complete roster that the client was sent. `None` after a push.
     whole: Option<u64>,
-    /// For each contact pushed since that roster, the hashes of its address and of its item; oldest first.
+    /// The latest push for each contact since the last complete roster, oldest first. An entry is the hash of
+    /// the contact's address and the hash of its item.
     pushed: Vec<(u64, u64)>,
     /// Set permanently if the hashes cannot be trusted: the client might have got the roster and its pushes
     /// in another order, or ignored one of them.
@@ -22,13 +23,13 @@ pub struct ShownRoster {
 }
 
 impl ShownRoster {
-    /// Whether [`Self::note`] must be called for an IQ that this server has written.
+    /// Whether `iq`, as written by this server, is a roster or a roster push for [`Self::note`] to record.
     pub(super) fn is_changed_by(iq: &[u8]) -> bool {
         behind_tag(iq).starts_with(b"<query xmlns='jabber:iq:roster'")
     }
 
-    /// Records a roster or a roster push for a session of `account`. `may_wait` says whether the IQ might be
-    /// held back, so that later IQs overtake it.
+    /// Records that the client is sent `iq`, a roster or a roster push. `account` is the client's own
+    /// account. `may_wait` is true if the session might hold the IQ back, so that later IQs overtake it.
     pub(super) fn note(&mut self, iq: &[u8], account: &str, may_wait: bool) {
         let from = written_attribute(iq, b" from='");
         let is_certain = !may_wait && (from.is_empty() || from == account.as_bytes());
@@ -59,7 +60,7 @@ impl ShownRoster {
             && self.whole == query().map(|query| stable_hash(items_of(query.as_ref())))
     }
 
-    /// Whether the client has already got the item in `query`, in the latest roster push for that contact.
+    /// Whether a push of `query` would only repeat the last push that the client got for that contact.
     pub fn has_push(&self, query: &[u8]) -> bool {
         let item = stable_hash(items_of(query));
         !self.is_unknown && self.pushed.iter().any(|(_, known)| *known == item)

@@ -1,8 +1,9 @@
 //! Defines how a client's stanza contributes to its deduplication id.
 //!
-//! The id is based on a random number of the stream and the stanza's number in the stream. But a new stanza
-//! can get the number of an earlier one, as after an adoption, and simple clients reuse their `id`
-//! attributes. So the deduplication id also depends on the recipient, the `id` and the content.
+//! Each stream has a random seed, and the id is computed from that seed and the stanza's position in the
+//! stream. That is not enough: after an adoption, for example, a new stanza can get the position of an
+//! earlier one. So the stanza's `id` and recipient count too, and its content, because simple clients reuse
+//! an `id`.
 
 use jabiru_cluster::support::hash::stable_hash;
 use jabiru_xmpp::jid::Jid;
@@ -16,13 +17,13 @@ pub(super) fn recipient_hash(stanza: &Stanza) -> u64 {
     stable_hash(stanza.to.as_ref().map_or("", Jid::as_str).as_bytes()).rotate_left(32)
 }
 
-/// The rules for the deduplication ids of a stream's stanzas. They move with the stream, so that all nodes
-/// give a stanza the same id. They vary only for streams that have been on a node of version 0.3.0 or older.
+/// How the deduplication ids of a stream's stanzas are computed. This moves with the stream, so that all
+/// nodes give a stanza the same id. The values differ only if a stream was on a node of 0.3.0 or older.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StanzaNumbering {
     /// Added to the count of stanzas to get a stanza's number. Only nodes of version 0.3.0 raise it.
     pub(super) offset: u32,
-    /// Used only by nodes of version 0.3.0, to decide whether to raise `offset`. This version passes it on.
+    /// Not read here, only passed on: nodes of version 0.3.0 need it to decide whether to raise `offset`.
     uncertain: Vec<u64>,
     /// Whether the content goes into the id. `false` for a stream that began on a node of 0.3.0 while the
     /// cluster had a node of 0.2.0.
@@ -35,9 +36,9 @@ impl StanzaNumbering {
         Self { counts_content: true, ..Self::default() }
     }
 
-    /// A hash that distinguishes a stanza with an `id` from other stanzas at the same position in the stream.
-    /// It covers the `id` and the recipient, and also the content unless the `id` is a UUID. A `<delay/>` is
-    /// left out, because a client might add one when it sends the stanza again.
+    /// Hashes the `id`, the recipient and the content of a stanza, to tell it from another stanza at the same
+    /// position in the stream. If the `id` is a UUID, the content is left out. A `<delay/>` is always left
+    /// out, because a client might add one when it sends the stanza again.
     pub(super) fn hash_of(&self, stanza: &Stanza) -> u64 {
         let id = stanza.id.as_deref().unwrap_or_default();
         let name = stable_hash(id.as_bytes()) ^ recipient_hash(stanza);

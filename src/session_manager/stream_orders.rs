@@ -1,5 +1,5 @@
-//! Work on resumable streams that lower layers leave to `c2s`, which has their connections and
-//! their unacknowledged stanzas.
+//! The queue through which lower modules ask `c2s` to merge, move or adopt resumable streams. Only `c2s` can
+//! do that, because it has the streams' connections and unacknowledged stanzas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ pub enum StreamOrder {
     /// Find out whether the later session (second field) continues the stream of the local session. If so,
     /// merge the two. Otherwise close the local session.
     Contest(Arc<BoundSession>, SessionRef),
-    /// Close the connection of the session, and make another node keep the session for its client. The answer
-    /// says whether a node has taken it.
+    /// Close the session's connection, and hand its stream over to another node, where the client can resume
+    /// it. The channel gets `true` if a node has taken the stream.
     Move(Arc<BoundSession>, oneshot::Sender<bool>),
     /// Adopt a lost node's sessions: turn each copy into a session that has a row and holds back new stanzas.
     Adopt(NodeId, LostSessions, oneshot::Sender<AdoptedSessions>),

@@ -27,7 +27,7 @@ impl Submission {
         Arc::new(Self { waits_only_for_stores: true, ..Self::default() })
     }
 
-    /// Whether this submission was created by [`Self::until_stored`].
+    /// Whether the submitter waits only for stores and webhooks, and not for the recipient's client.
     pub fn waits_only_for_stores(&self) -> bool {
         self.waits_only_for_stores
     }
@@ -37,12 +37,12 @@ impl Submission {
         self.safe.wait().await;
     }
 
-    /// Notes that the message is safe: if a client had sent it, the client would get its acknowledgement now.
+    /// Ends the submitter's wait. Call this when the message is refused, or need not be sent again.
     pub fn note_safe(&self) {
         let _ = self.safe.set(());
     }
 
-    /// Whether the message is safe or refused.
+    /// Whether the outcome is known. Despite the name, this is also true for a refused message.
     pub fn is_safe(&self) -> bool {
         self.safe.initialized()
     }

@@ -29,8 +29,9 @@ pub enum SessionWriteError {
 }
 
 impl SessionWriteError {
-    /// Adds the stanza `item` to this error, so that the caller gets it back. A session first queues the
-    /// stanzas that it has held back for an inactive client, and can fail there before it gets to `item`.
+    /// Puts `item` into this error, so that the caller gets it back. Before a session writes `item`, it
+    /// writes the stanzas that it has held back for an inactive client. An error from that step does not
+    /// contain `item`.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // drop the held-back stanza: presence and chat states are of no use once the session has ended

@@ -21,7 +21,7 @@ pub(super) enum AckProxy {
     Client,
     /// This module has sent `<enable/>` to the stream, and is waiting for the answer.
     Requested,
-    /// This module acknowledges the stanzas for the client.
+    /// This module acknowledges stanzas on the client's behalf.
     Active {
         /// Number of stanzas that the stream had sent before stream management was enabled. The `h`
         /// of an acknowledgement does not include them.

@@ -226,8 +226,8 @@ impl BoshExchange {
     /// Adds an accepted request to those that wait for an answer.
     fn add_pending(&mut self, request: &BoshBody, reply: BoshReply, now: Instant) {
         let rid = request.rid;
-        // A client that has no data sends its next request only after it has received the last answer. So an
-        // empty request, with none pending, confirms all answers (XEP-0124 §10).
+        // A client sends an empty request only after it has received all earlier answers (XEP-0124 §10). So
+        // if no request is pending, an empty request confirms all answers.
         let has_all_answers = self.pending.is_empty() && (request.is_empty() || self.acknowledges);
         match request.ack {
             Some(ack) => self.confirmations.confirm_until(ack.min(rid)),

@@ -109,7 +109,7 @@ impl BoshSession {
                     self.handle_request(request);
                 }
                 written = writer.write_buf(&mut self.unwritten), if !self.unwritten.is_empty() => {
-                    // a failed write means that the stream has ended; the next branch reads its last bytes
+                    // the stream has ended; do not leave the loop, because its last output must still be read
                     if written.is_err() {
                         self.unwritten.clear();
                     }

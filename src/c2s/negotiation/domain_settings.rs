@@ -54,9 +54,9 @@ pub(super) fn follow(
         return Ok(());
     };
     if !source.is_open(&domain) {
-        // The domain is not served. `header::check` normally refuses it later, after it has looked for other
-        // mistakes in the header. But that check would accept a domain that `settings` still list, so refuse
-        // such a domain here.
+        // The domain is not served. Usually `header::check` refuses it later, so that other mistakes in the
+        // header are reported first. But `header::check` knows only `settings.domains`. If a removed domain
+        // is still in that list, it must be refused here.
         return match settings.domains.contains(&domain) {
             true => Err(StreamCondition::HostUnknown.into()),
             false => Ok(()),

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use jabiru_cluster::node::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// If a session's node is killed, its client may have received more stanzas than the copy shows. A count that
-/// exceeds the copy by more than this is rejected. This is an unmeasured default: about as many stanzas as a
-/// client can leave unacknowledged with the default `outbox_bytes_max`.
+/// After a node is killed, a client may have received more stanzas than its session's copy shows. The server
+/// believes up to this many extra stanzas. This is an unmeasured default: about as many stanzas as a client
+/// can leave unacknowledged with the default `outbox_bytes_max`.
 const UNMIRRORED_MAX: u32 = 8_192;
 
 /// A moment in the past. It is sent to other nodes as an age, because their clocks may differ.
@@ -41,17 +41,17 @@ impl Since {
 pub struct Suspension {
     /// Number of stanzas that were written to the client.
     pub sent: u32,
-    /// Whether `sent` is exact. If the stream's node was killed, that node may have written more stanzas.
+    /// `false` if `sent` comes from the copy of a killed node, which may have written more stanzas.
     pub is_exact: bool,
     /// When the connection was found to be lost.
     pub lost: Since,
-    /// When the first push notification since then was sent.
+    /// When the client was first sent a push notification after it lost the connection.
     pub pushed: Option<Since>,
 }
 
 impl Suspension {
-    /// Returns how many of the written stanzas a client newly acknowledges by resuming with the count `h`.
-    /// `acknowledged` is its previous count. `None` if the client cannot have received `h` stanzas.
+    /// A client resumes with the count `h`, and its previous count was `acknowledged`. Returns how many more
+    /// of the written stanzas it has received, or `None` if `h` is impossible.
     pub fn received_count(&self, acknowledged: u32, h: u32) -> Option<u32> {
         let (more, written) = (h.wrapping_sub(acknowledged), self.sent.wrapping_sub(acknowledged));
         let unknown_max = if self.is_exact { 0 } else { UNMIRRORED_MAX };
@@ -64,40 +64,40 @@ impl Suspension {
 pub struct AdoptedFrom {
     /// The lost node, which may still run the stream.
     pub node: NodeId,
-    /// Number of stanzas at the start of the queue that the lost node had too.
+    /// How many queued stanzas came from the copy. They are first in the queue; the lost node had them too.
     pub known_count: u32,
     /// Whether the lost node might have gone on serving the client, because it only fell silent, or because
     /// the adopting node had a standstill.
     pub is_silent: bool,
-    /// Whether the adopted session has since taken the queue of another session, possibly that of the lost
-    /// node. Encoded separately, at the end of the message that carries the `StreamFacts`.
+    /// Whether a merge has given the adopted session the queue of another session, possibly of the original.
+    /// Serde skips this field: a message that carries `StreamFacts` appends the value at its own end.
     #[serde(skip)]
     pub has_merged: bool,
 }
 
-/// Exists while a silent node might have a second session of this stream. If the client has resumed at that
-/// node, the client's count includes stanzas that this node has not sent.
+/// A stream has a fork while a silent node might have a second session of it. The client might resume at that
+/// node, and then come back with a count that includes stanzas which this node has not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// Up to this count of the client, both nodes have sent it the same stanzas.
     pub common: u32,
-    /// The client's count once it has received the marker. The other node refuses a client with this count.
+    /// The count that the client has after receiving the marker, a ping that only this node sends.
     pub marker: u32,
 }
 
 impl Fork {
-    /// Whether a client with the count `h` might have received stanzas from the fork's other node.
-    /// `acknowledged` is the client's last count at this node.
+    /// Whether the fork's other node might have served a client that resumes here with the count `h`.
+    /// `acknowledged` is the last count that the client has reported to this node.
     pub fn is_possible(self, acknowledged: u32, h: u32) -> bool {
         !self.is_over(acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
     }
 
-    /// Whether a client with the count `h` has received the marker, so that the fork's other node refuses it.
+    /// Whether the count `h` includes the marker. If so, the fork is over: the other node refuses the client.
     pub fn is_over(self, h: u32) -> bool {
         !is_above(self.marker, h)
     }
 
-    /// Combines two simultaneous forks of a stream. Keeps the lower `common` and the higher `marker`.
+    /// Returns one fork that covers both: it has the earlier start (`common`) and the later end (`marker`).
     pub(super) fn joined(self, other: Self) -> Self {
         Self {
             common: if is_above(self.common, other.common) { other.common } else { self.common },
@@ -136,11 +136,13 @@ pub struct StreamFacts {
     pub seed: u64,
     /// How often the client has resumed the stream.
     pub epoch: Epoch,
-    /// How many copies of the session were begun. If two copies are adopted, the later copy wins the contest.
+    /// How often a new copy of the session was started. If two backup nodes adopt the session, this number
+    /// tells which has the newer copy and so wins the contest.
     pub copies: u32,
     /// The longest time for which the client wants the stream to stay resumable, in seconds.
     pub seconds_max: Option<u32>,
-    /// Whether a durable record says that the client must be woken if the stream is lost.
+    /// Whether the stream has slept, and the push extension was told to record that on disk. The record lets
+    /// a node wake the client even if the stream is lost with its node.
     pub is_recorded: bool,
     /// Whether the server might have handled more of the client's stanzas than the server's count says. The
     /// client will send those stanzas again.
@@ -150,7 +152,8 @@ pub struct StreamFacts {
     pub fork: Option<Fork>,
 }
 
-/// The rank of a session in a contest for its stream. The session with the greater rank stays.
+/// Decides a contest: the session with the greater rank stays. The fields, compared in this order, are the
+/// epoch, "is not adopted", "is connected", and `StreamFacts::copies`.
 pub type StreamRank = (Epoch, bool, bool, u32);
 
 impl StreamFacts {
@@ -182,13 +185,13 @@ impl StreamFacts {
         let unknown = Suspension { sent, is_exact: false, lost: now, pushed: None };
         let mut suspension = self.suspension().unwrap_or(unknown);
         if matches!(self.attachment, Attachment::Suspended(_)) && !from.is_silent {
-            // the copy might be outdated: the client might have resumed at the killed node after that node
-            // had sent its last batch
+            // the copy shows no connection, but the client might have resumed after the killed node's last
+            // batch, and received more stanzas
             suspension = Suspension { sent, is_exact: false, ..suspension };
         }
         suspension.is_exact |= from.is_silent;
-        // if the killed node had itself adopted the stream, keep the origin of that adoption: unlike the
-        // killed node, that earlier node might come back
+        // The killed node might itself have adopted the stream from an earlier node. Then remember that
+        // earlier node, because it might come back, and the killed node cannot.
         let from = self.adoption().filter(|_| !from.is_silent).unwrap_or(from);
         Self { may_repeat: true, attachment: Attachment::Adopted(suspension, from), ..self }
     }
@@ -225,14 +228,14 @@ impl StreamFacts {
         self.adoption().is_some_and(|from| from.has_merged)
     }
 
-    /// Sets [`AdoptedFrom::has_merged`], if the stream is adopted.
+    /// Records whether this adopted session has taken another session's queue. Does nothing if not adopted.
     pub fn set_merged(&mut self, has_merged: bool) {
         if let Attachment::Adopted(_, from) = &mut self.attachment {
             from.has_merged = has_merged;
         }
     }
 
-    /// Returns the [`Fork`], but only if a client with the count `h` could still resume at the silent node.
+    /// Returns the stream's [`Fork`], unless the client's count `h` shows that it has received the marker.
     pub fn open_fork(&self, h: u32) -> Option<Fork> {
         self.fork.filter(|fork| !fork.is_over(h))
     }
@@ -244,9 +247,9 @@ impl StreamFacts {
         Some(suspension.sent.wrapping_add(1))
     }
 
-    /// Returns how many queued stanzas lie between the client's count `h` and a fork's marker. These stanzas
-    /// must not be dropped or reordered: the silent node has them too, and would use the client's count to
-    /// decide which of them have arrived.
+    /// Returns how many stanzas at the start of the queue must not be dropped or reordered: those between the
+    /// client's count `h` and a fork's marker. The silent node has the same stanzas. If the client resumes
+    /// there, that node applies the client's count to its own queue, so the two queues must match.
     pub fn fixed_count(&self, h: u32) -> usize {
         let markers = self.marker_of_adopter().into_iter().chain(self.fork.map(|fork| fork.marker));
         let ahead = markers.filter(|marker| is_above(*marker, h));
@@ -259,8 +262,8 @@ impl StreamFacts {
         (self.epoch, self.adoption().is_none(), self.suspension().is_none(), self.copies)
     }
 
-    /// Moves the times `lost` and `pushed` of a disconnected stream back by `time`. Call this before encoding
-    /// `self`, even with zero: these times are encoded as ages, which only this function brings up to date.
+    /// Brings the ages `lost` and `pushed` of a disconnected stream up to date, and adds `time` to both.
+    /// Always call this before encoding `self`, if need be with zero, or the encoded ages are too low.
     pub fn add_age(&mut self, time: Duration) {
         if let Some(suspension) = self.suspension_mut() {
             suspension.lost = suspension.lost.older_by(time);
@@ -268,8 +271,8 @@ impl StreamFacts {
         }
     }
 
-    /// How much longer the disconnected stream can be resumed. `usual` is the limit for any client. `longest`
-    /// is the limit for this client, and applies only until a push notification is sent to it.
+    /// How much longer the disconnected stream can be resumed. It waits for `longest` (at least `usual`) from
+    /// the loss of the connection. After a push notification, it waits at most for another `usual`.
     pub fn time_left(&self, usual: Duration, longest: Duration) -> Duration {
         let Some(Suspension { lost, pushed, .. }) = self.suspension() else { return usual };
         let after_push = pushed.map(|pushed| usual.saturating_sub(pushed.elapsed()));

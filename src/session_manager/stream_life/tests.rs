@@ -258,8 +258,8 @@ proptest! {
             if before.role.successor().is_some() {
                 prop_assert!(life.has_gap() && (!is_handover || change == Change::Refused));
             }
-            // a session that has left the role `Owner` might have told another session its counts, so it must
-            // never regain that role or be resumed
+            // Once a session leaves the role `Owner`, another session might take the stream with the counts
+            // that it was told. So the first session is never `Owner` again, and is never resumed.
             if before.role != Role::Owner {
                 prop_assert_ne!(life.role, Role::Owner);
                 prop_assert_eq!(facts_of(&life).epoch, facts_of(&before).epoch);

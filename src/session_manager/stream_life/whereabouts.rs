@@ -28,7 +28,7 @@ pub enum StreamExit {
     Moved(NodeId, Instant),
     /// The stream has ended. The value is the number of the client's stanzas that were safe.
     Ended(u32),
-    /// The stream has ended while some of the client's messages were not safe. More can still become safe.
+    /// The stream has ended, but some of the client's stanzas were not safe yet, so the count can still rise.
     Ending(Arc<ClientTokens>),
 }
 
@@ -71,8 +71,8 @@ impl Whereabouts {
         Some(Arrival(self, id.into()))
     }
 
-    /// Forgets that a stream has moved away, because it returns. Otherwise two nodes could refer requests for
-    /// the stream to each other.
+    /// Forgets where the stream `id` has moved. Call this when the stream comes back to this node. Otherwise
+    /// this node and the other one could each answer a request for the stream by pointing to the other.
     pub fn forget_move(&self, id: &str) {
         for half in &mut self.0.lock().departed {
             if matches!(half.get(id), Some((_, StreamExit::Moved(..)))) {

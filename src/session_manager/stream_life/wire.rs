@@ -1,4 +1,4 @@
-//! Encodes an `Attachment` for other nodes, as two optional fields.
+//! The wire format of `Attachment`: an optional `Suspension`, then an optional `AdoptedFrom`.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
