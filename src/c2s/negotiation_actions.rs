@@ -110,8 +110,7 @@ impl PendingClient<'_> {
             return Ok(());
         }
         self.listener.accounts.log_in(account, password).await?;
-        // at the first login of an externally managed account, `log_in` has just stored the account, so read
-        // its state again
+        // at an account's first login, there was no state to read before `log_in` stored the account
         if self.login_state.is_none() {
             self.note_login_state(account)?;
         }

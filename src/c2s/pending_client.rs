@@ -93,8 +93,8 @@ pub struct PendingClient<'a> {
     pub(super) has_temporary_password: bool,
     /// Whether the client has asked to resume a stream.
     pub(super) has_tried_to_resume: bool,
-    /// Whether a node fell silent while this client's account was being loaded for the login, and no node was
-    /// silent before. The client then cannot have resumed its stream at a silent node.
+    /// Whether the first node fell silent while this client was waiting here for its account to load. A
+    /// client that was logging in here is assumed not to have resumed its stream at that node.
     pub(super) has_waited_through_silence: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,

@@ -120,8 +120,8 @@ impl PendingClient<'_> {
             let modules = &self.listener.router.modules;
             Guests::of(modules).note_resumed(modules, &session);
         }
-        // switch to the session's outbox: a stream that is resumed in its existing session keeps that
-        // session's outbox, and this connection's own outbox is empty
+        // Use the session's outbox from here on. If the session existed before, it has its own outbox. This
+        // connection's outbox is empty, so nothing is lost.
         self.outbox = Arc::clone(session.outbox());
         let jid = session.jid.clone();
         self.session = Some(session);
@@ -167,7 +167,7 @@ impl PendingClient<'_> {
                 | StreamAnswer::Taken
                 | StreamAnswer::Pending => break,
             };
-            // note the number of resumptions, so that a retry gives up if another connection resumes first
+            // remember how often the stream was resumed: a retry gives up if that number has grown meanwhile
             search.epoch = Some(found.description.facts.epoch);
             let guard = self.taking.lock().await;
             let connection = (self.address, &self.outbox);
@@ -186,7 +186,7 @@ impl PendingClient<'_> {
 
 impl C2sListener {
     /// Creates a successor on the client's new connection, and takes the stream over. Returns `None` if that
-    /// fails, usually because the stream has moved since it was `found`.
+    /// fails, usually because the stream has moved since the search.
     async fn take_for_client(
         &self,
         account: &BareJid,
@@ -248,9 +248,9 @@ impl C2sListener {
         if request.is_inline {
             client_tokens.defer_question();
         } else if let Some(id) = question {
-            // Queue a ping: the client answers it after the stanzas that it sends again, so the answer marks
-            // their end. The ping must follow the predecessor's stanzas, because a silent node might have
-            // these too, and both nodes must count them at the same positions.
+            // Queue a ping to find out when the client has finished repeating stanzas: it answers only after
+            // them. The ping goes behind the predecessor's stanzas. A silent node might have those stanzas
+            // too, and they must have the same positions in the stream on both nodes.
             session.hold_again(ping(&session, &id), None);
         }
         self.router.hooks.report_connected_client(&session);

@@ -248,8 +248,8 @@ impl C2sStream<'_> {
     ) {
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.flush(self.session.outbox())).await;
         let can_write = connection.is_between_items();
-        // Route the undelivered stanzas again before waiting. They can include messages from this very
-        // client, which would otherwise never become safe.
+        // Route the undelivered stanzas again before the wait. The client may have sent messages to itself,
+        // and these cannot become safe while they are in this queue.
         let mut unwritten = connection.take_window().unwrap_or_default().take_all();
         unwritten.extend(connection.take_unwritten());
         unwritten.extend(self.session.outbox().close());
@@ -289,8 +289,8 @@ impl C2sStream<'_> {
                 // that the stream survives the loss of this node
                 if let Some(mirror) = self.session.mirror() {
                     Box::pin(mirror.wait_for_copy()).await;
-                    // if the marker of a fork is not queued yet, also wait for the predecessor's stanzas: the
-                    // marker is among them, and they can arrive after the old node has agreed to the handover
+                    // In a fork, the marker must be queued first too. It comes with the predecessor's
+                    // stanzas, which can arrive after the old node has agreed to the handover.
                     if self.session.stream.lacks_marker() {
                         let resumption = &self.listener.router.resumption;
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
@@ -384,9 +384,9 @@ impl C2sStream<'_> {
             }
         }
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
-        // After a resumption, the server may send a ping whose answer marks the end of the stanzas that the
-        // client sends again. With SASL2, that ping waits until the client has processed `<resumed/>`. Any
-        // element from the client except `<a/>` shows that it has.
+        // After a resumption, the server may ping the client to find out when it has finished repeating
+        // stanzas. With SASL2, the ping is sent only once the client has processed `<resumed/>`. The client
+        // shows that by sending any element other than `<a/>`.
         let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
@@ -495,8 +495,8 @@ impl C2sStream<'_> {
             && !stanza.kind.is_subscription()
             && !self.session.stream.role().has_stream()
         {
-            // drop the presence: contacts were told that this session is offline, or a later session has its
-            // address
+            // This session no longer has its stream, so drop its presence. Either its contacts were told that
+            // it is offline, or a later session has its address.
             return;
         }
         let is_answered =

@@ -36,8 +36,8 @@ const KEEP: Service<(BareJid, Box<str>), bool> =
         .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX))
         .remembered();
 
-/// For how long a session may have been unreachable before its adoption. This is the time that it takes to
-/// notice a silent node, plus a margin.
+/// An adopted session's client is assumed to have been out of reach for this long before the adoption, if it
+/// was connected. This is the time to notice a silent node, plus a margin.
 const UNNOTICED_LOSS_TIME: Duration = Duration::from_secs(3);
 
 impl C2sListener {
@@ -75,7 +75,8 @@ impl C2sListener {
         SuspendedC2sStream { session, window, silence: Duration::ZERO }
     }
 
-    /// Creates the delivery token for a stanza from a session's copy. The mailbox might have the stanza too.
+    /// Creates the delivery token for a stanza from a session's copy. The mailbox might have the stanza too,
+    /// so the token removes it from there when the client acknowledges it.
     fn token_of_copied(
         &self,
         session: &BoundSession,
@@ -109,16 +110,15 @@ impl C2sListener {
         self.keep_suspended(entry, suspended, drain);
         self.router.adoption.backups.fill(&session);
         self.sessions.publish(&session);
-        // Tell rooms, components and other servers that the stream now has this session. Skip that if a later
-        // login has replaced the session, because that login would get their answers.
+        // Tell rooms, components and other servers that this session continues the stream. Skip that if a
+        // later login has taken the session's address: what they send in response would reach that login.
         if self.sessions.local(session.number).is_some() {
             self.router.resumption.report_resumed_session(&session);
         }
         true
     }
 
-    /// Notes that this node begins to take over the stream `id`. If another task is already doing so, first
-    /// waits for it.
+    /// Waits until no other task of this node is taking over the stream `id`, and then claims that job.
     async fn begin_next_arrival(&self, id: &str) -> Arrival<'_> {
         loop {
             if let Some(arrival) = self.whereabouts.begin_arrival(id) {
@@ -184,8 +184,8 @@ impl C2sListener {
         self.keep_revived(suspended, &taking.id)
     }
 
-    /// Adopts `sessions` in their order. If another node is just handing one of these streams over to this
-    /// node, waits for that handover. If it succeeds, the successor gets the stanzas of the copy.
+    /// Adopts `sessions` in order. One of their streams may be on its way to this node in a handover. The
+    /// adoption then waits for that handover, and gives the copy's stanzas to the successor if there is one.
     pub(super) async fn adopt_all(
         self: Arc<Self>,
         lost: NodeId,
@@ -203,9 +203,8 @@ impl C2sListener {
         }
     }
 
-    /// Adopts `sessions` in order, and stops at the first one whose stream another task of this node is
-    /// taking over. Returns the adopted sessions and, if it has stopped, that stream's id and the remaining
-    /// sessions.
+    /// Adopts `sessions` in order, and returns the adopted ones. Stops early if another task of this node is
+    /// taking over one of the streams. It then also returns that stream's id and the sessions still to adopt.
     fn adopt_until_arrival(
         self: &Arc<Self>,
         lost: NodeId,
@@ -245,8 +244,9 @@ impl C2sListener {
                 return None;
             };
             self.merge_copy(&session, &description, &copy, bound);
-            // After a single fault, a stream has two copies only if it was handed over within the lost node.
-            // Any other second copy means a second fault, which ends the stream.
+            // This node has the stream already. That is normal if the stream was handed over to this node. It
+            // is normal too if the lost node had both a predecessor and its successor, and the successor was
+            // adopted first. Any other earlier adoption means a second fault, which ends the stream.
             let is_predecessor =
                 |from: AdoptedFrom| from.node == lost && bound < session.row().bound;
             if session.stream.adoption().is_none_or(is_predecessor) {
@@ -268,8 +268,9 @@ impl C2sListener {
         let mut suspended =
             self.revive(&description, copy, bound.max(description.bound).saturating_add(1));
         suspended.silence = silence;
-        // A copy does not record the server's count at the start of a fork. That count matters while another
-        // silent node might have a session of the stream, so mark it as unknown.
+        // In a fork, a client may resume only if it has sent nothing since the fork began. The copy does not
+        // say what the server's count was then. So if another silent node might have a session of this
+        // stream, mark that count as unknown.
         let members = self.cluster.members();
         let absent = self.router.adoption.absences.nodes();
         if absent.into_iter().any(|node| node != lost && members.is_silent(node))
@@ -295,8 +296,8 @@ impl C2sListener {
         self.keep_revived(suspended, &description.facts.id).then_some(session)
     }
 
-    /// Gives the stanzas of a copy to `session`, which continues the same stream on this node. `bound` is the
-    /// bind stamp of the lost session from which the copy was made.
+    /// Gives the stanzas of `copy` to `session`, which already has the same stream on this node. `bound` is
+    /// the bind stamp of the lost session.
     fn merge_copy(
         &self,
         session: &Arc<BoundSession>,
@@ -307,15 +308,15 @@ impl C2sListener {
         if session.stream.is_being_adopted() {
             hold_behind_gap(session);
         }
-        // `session` must drop repetitions of the messages that the lost session has delivered, so it gets the
-        // ids in `copy.seen`. The ids of room messages that are still queued are left out, or `session` would
-        // drop these messages when they are written to it below.
+        // Tell `session` which messages the lost session has delivered (`copy.seen`), so that it drops
+        // repetitions. A room message can be in `copy.seen` although it is still queued. Leave its id out, or
+        // `session` would drop the message when it gets the queue below.
         let queued = BTreeSet::from_iter(copy.stanzas().filter_map(|(_, dedup_id)| *dedup_id));
         let gone = copy.seen.iter().filter(|dedup_id| !queued.contains(dedup_id));
         gone.for_each(|dedup_id| session.note_seen(*dedup_id));
-        // IQs and subscription stanzas have no deduplication id, so a repetition would reach the client. They
-        // are taken from the copy only while `session` still waits for earlier stanzas of its stream. Later,
-        // the client might have them already.
+        // IQs and subscription stanzas have no deduplication id, so `session` would not drop a repetition.
+        // Take them from the copy only while `session` still waits for the earlier stanzas of its stream.
+        // After that wait, the client might have received them already.
         let is_in_handover = if session.stream.adoption().is_some() {
             description.facts.adoption().is_none() && session.stream.is_being_adopted()
         } else {

@@ -4,9 +4,9 @@
 //! `challenger`, and the later one `rival`.
 //!
 //! Until the merge, the later session gets the stanzas for both: routing gives it the higher of the two
-//! priorities, and sends it carbons if either session has enabled them (`SessionRegistry::candidates`). If
-//! the client has resumed the later session, and that session ends before the merge, the earlier session ends
-//! too, because it lacks the stanzas that went only to the later one.
+//! priorities, and sends it carbons if either session has enabled them (`SessionRegistry::candidates`). So
+//! the earlier session lacks these stanzas. If the client resumes the later session, and that session ends
+//! before the merge, the earlier session must end too.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,8 +24,8 @@ use tokio::time::sleep;
 use crate::listener::C2sListener;
 use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 
-/// Starts a contest. The node of the earlier session sends this to the node of the later one. The request is
-/// repeated if the connection closes, because two nodes that meet again often open two, and then close one.
+/// Starts a contest. The node of the earlier session sends this to the node of the later one. Two nodes that
+/// meet again often open two connections and close one, so the request is repeated if its connection closes.
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
@@ -48,8 +48,8 @@ fn acknowledged_count(session: &BoundSession) -> Option<u32> {
     session.mirror().map(|mirror| mirror.copy(|copy| copy.acknowledged))
 }
 
-/// Whether the other session of a contest, which has `acknowledged` and `rank`, wins against `session`. The
-/// winner is the session that the client has used last.
+/// Whether `session` loses its contest, because the client has used the other session last. `acknowledged`
+/// and `rank` describe that other session.
 fn outranks(acknowledged: Option<u32>, rank: StreamRank, session: &BoundSession) -> bool {
     // compare the acknowledged counts first: they only grow, whereas `rank` begins with the number of
     // resumptions, which each side of a split counts separately
@@ -98,9 +98,9 @@ impl C2sListener {
         Verdict::Done
     }
 
-    /// Waits until `session` has a copy, because the winner of a contest needs a copy before the loser ends.
-    /// The former copy is gone if the backup node has adopted it as the session `other`. The barrier makes
-    /// sure that this node has learnt of such an adoption, and so begins a new copy.
+    /// Waits until `session` has a copy, because the winner of a contest needs one before the loser ends. The
+    /// old copy may be gone: the backup node may have turned it into the session `other`. After the barrier,
+    /// this node knows whether that has happened, and makes a new copy if so.
     async fn wait_for_own_copy(&self, session: &BoundSession, other: SessionRef) {
         if session.stream.adoption().is_none() {
             self.cluster.barrier_with(other.owner).await;
@@ -108,8 +108,8 @@ impl C2sListener {
         }
     }
 
-    /// Gives `session` the queue of the session `other`, which then ends. `session` gets a new bind stamp
-    /// that is greater than `after`. `was_used` says whether `other` might have served the client.
+    /// Moves the queue of the loser, `other`, to the winner, `session`. The loser ends, and the winner gets a
+    /// bind stamp above `after`. `was_used` says whether the client might have used the loser.
     async fn take_queue(
         &self,
         session: &Arc<BoundSession>,
@@ -163,8 +163,8 @@ impl C2sListener {
             _ => {}
         }
         sleep(RETRY_PAUSE).await;
-        // If `session` was adopted and the later session, `rival`, is gone, close `session`: the client has
-        // used `rival`, and has ended the stream there before the merge.
+        // `session` was adopted, and no later session is left to merge with. So the client has gone on in
+        // `rival`, and has ended the stream there. Close `session` too.
         if session.stream.adoption().is_some()
             && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
             && is_current()
@@ -186,8 +186,8 @@ impl C2sListener {
         self.sessions.close_conflicting(&session.jid.bare());
     }
 
-    /// Whether the client has resumed the stream of the contested `session` in a later session, which has
-    /// ended without a merge. `session` then lacks the stanzas that went only to that later session.
+    /// Whether `session` is in a contest whose rival has ended without a merge, after the client resumed
+    /// there. `session` then lacks the stanzas that went only to the rival.
     pub(super) fn has_outlived_rival(&self, session: &BoundSession) -> bool {
         let (owner, number) = (self.cluster.me().id, session.number);
         session.stream.role() == Role::Contested

@@ -98,8 +98,7 @@ impl C2sListener {
 
     async fn fall_asleep(&self, session: &BoundSession) {
         let hooks = &self.router.hooks;
-        // the delay before the session is marked as disconnected starts only when any handover to this
-        // session has ended, because the client cannot resume earlier
+        // the client cannot resume during a handover, so its time to reconnect starts after the handover
         self.router.resumption.wait_for_handover(session.number).await;
         let was_asleep = session.is_asleep();
         if !was_asleep {
@@ -107,9 +106,9 @@ impl C2sListener {
         }
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let waking = self.resumption_table.change_state(&facts.id, |suspended| {
-            // The queued messages are also stored in the mailbox, unless another device is connected. For an
-            // adopted session, devices that logged in after this client stopped answering do not count,
-            // because they can lack the older messages.
+            // Store the queued messages in the mailbox too, unless another device is connected. If the
+            // session was adopted, ignore devices that logged in after `since`, when this client stopped
+            // answering. Such devices can lack the older messages.
             let since = facts.adoption().and(lost_at(session).checked_sub(suspended.silence));
             self.router.offline.handle_lost_connection(
                 &suspended.session,
@@ -121,8 +120,7 @@ impl C2sListener {
         if facts.suspension().is_some_and(|suspension| suspension.pushed.is_none()) {
             // catch a panic in a hook, because this task must still expire the stream
             catch_panic(|| {
-                // cancel any pending push notification, unless the session came to this node already
-                // disconnected
+                // cancel any pending push notification; skip that if the session was asleep when it came here
                 if !was_asleep {
                     hooks.report_connected_client(session);
                 }
@@ -156,8 +154,8 @@ impl C2sListener {
         router.resumption.handle_expiry(&session, from_rooms, since);
     }
 
-    /// Unregisters the session of a resumable stream that ends, and remembers the server's count in case the
-    /// client tries to resume. If it is the server that ends the stream, also wakes the client by push.
+    /// Unregisters the session when a resumable stream ends, and remembers the server's count in case the
+    /// client tries to resume. If the server has ended the stream, the client is also woken by push.
     pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
         let Some(mirror) = session.mirror() else { return };
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
@@ -172,8 +170,8 @@ impl C2sListener {
         let is_by_server =
             (was_suspended || session.stream.is_moving()) && !session.stream.is_dismissed();
         if is_by_server && hooks.can_wake(client) {
-            // first have the push extension store that this client must be woken, so that another node wakes
-            // it if this node stops before the push service has answered
+            // First let the push extension record that this client must be woken. This node might stop before
+            // the push service answers, and another node then wakes the client.
             hooks.report_sleeping_stream(client);
             if self.cluster.members().iter().any(|member| member.state != NodeState::Leaving) {
                 let end = if was_suspended { StreamEnd::Expired } else { StreamEnd::Lost };
@@ -196,14 +194,14 @@ impl C2sListener {
             || facts.adoption().is_some_and(|from| from.is_silent);
         let has_shared_stream = facts.adoption().is_some()
             || matches!(session.stream.role(), Role::Offered | Role::Contested);
-        // If the stream might have a second session, the count of `session` can be outdated only if the
-        // server has closed `session`. `sessions.local` then no longer finds it, but still finds a session
-        // that has merely expired or whose client has left.
+        // Without a silent node, a second session of the stream can be ahead only if the server has closed
+        // `session`. `sessions.local` tells the cases apart: it does not find a closed session, but still
+        // finds one that has expired or whose client has left.
         has_silent_side || has_shared_stream && self.sessions.local(session.number).is_none()
     }
 }
 
-/// Returns when the server noticed that `session` had lost its connection, or the present time if it has one.
+/// The time at which the server noticed that `session` had lost its connection. Now, if it is connected.
 pub(super) fn lost_at(session: &BoundSession) -> SystemTime {
     let suspension = session.stream.suspension();
     let now = SystemTime::now();

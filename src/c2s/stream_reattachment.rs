@@ -22,8 +22,8 @@ use crate::stream_expiry::lost_at;
 use crate::suspended_stream::SuspendedC2sStream;
 
 impl C2sListener {
-    /// Resumes the stream `id` on a new connection from `address`. `h` is the client's count of received
-    /// stanzas. Returns `None` if the resumption needs a successor, or has to be refused.
+    /// Resumes the stream `id` in its existing session. `address` is the client's new address, and `h` its
+    /// count of received stanzas. On `None`, the caller searches for the stream as for one on another node.
     pub(super) async fn reattach(
         &self,
         account: &BareJid,

@@ -2,17 +2,17 @@
 //! to the asking node, and then hands the stream over.
 //!
 //! A client's `<resume/>` waits while its session is being adopted or is reading its mailbox, or while a
-//! later session has the same address. It waits for at most half of `[c2s] negotiation_timeout`. A draining
-//! node also waits for the mailbox to be read, for 10 s per node that it asks to take the stream. If two open
+//! later session has the same address. It waits for at most half of `[c2s] negotiation_timeout`. A drain
+//! waits for the mailbox too, up to 10 s for each node that is asked to take the stream. If two open
 //! connections ask for the same stream, either can win.
 //!
-//! After a node was killed, a client may resume even if it has received up to 8,192 stanzas more than the
-//! copy has. If the client counts stanzas that it has not received, it does not get them.
+//! After a node was killed, a client's count may exceed the copy's by up to 8,192. The server cannot check
+//! such a count. So if the client reports more stanzas than it has received, it misses some.
 //!
-//! A session that was adopted from a killed node gets a fork if its new backup node falls silent. That fork
-//! is ignored for a client that was already waiting for its login at that moment. Otherwise all such clients
-//! would have to log in again. The price is that a client can miss stanzas if it leaves that connection
-//! unused, resumes at the silent node on a second connection, and then uses the first.
+//! Suppose that a session was adopted from a killed node, and its new backup node falls silent. The session
+//! now has a fork, which could force all clients that are just logging in to start a new session. So the fork
+//! is ignored for these clients. This has a price: such a client could resume at the silent node on a second
+//! connection, and then resume on its first connection too. It can then miss stanzas.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,9 +53,9 @@ const FIND: Service<StreamSearch, StreamAnswer> =
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
         .repeatable();
 
-/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. If no answer
-/// comes, the caller discards its successor, although the successor might have got the stream. To make that
-/// rare, the call waits longer than the cluster takes to give up a node that has lost all its connections.
+/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. If the call times
+/// out, the caller discards its successor, even though the handover might have happened. That is rare: if all
+/// connections to the other node are lost, the cluster gives that node up before the call times out.
 const TAKE: Service<StreamTaking, bool> =
     Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
@@ -66,9 +66,8 @@ const TAKE: Service<StreamTaking, bool> =
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// How long a resumption waits for the client's last messages to become safe, and for the backup node to
-/// answer. The client must send again the messages that are not safe by then. The value exceeds both the
-/// delay before a message is stored when its recipient does not acknowledge it, and the time to notice a
-/// silent node.
+/// answer. The client must send again the messages that are not safe by then. The time suffices to store a
+/// message that its recipient does not acknowledge, and to notice that the backup node is silent.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// The pauses between searches for a stream that cannot be handed over yet. Unmeasured defaults.
@@ -92,8 +91,8 @@ pub(super) struct StreamSearch {
     /// How often the stream had been resumed when an earlier search found it. If it has been resumed again
     /// since, the answer is `Taken`.
     pub(super) epoch: Option<Epoch>,
-    /// Whether it is certain that the client has not resumed at a silent node. That is so if no node was
-    /// silent when the client asked, or if the node fell silent while the client was waiting for its login.
+    /// `true` if the client cannot have resumed at a silent node before this request. Either no node is
+    /// silent, or the client was already logging in here when the first node fell silent.
     #[serde(skip)]
     pub(super) precedes_silence: bool,
 }
@@ -103,7 +102,7 @@ pub(super) struct StreamSearch {
 pub(super) enum StreamAnswer {
     Unknown,
     Moved(NodeId),
-    /// The stream cannot be resumed. The value is the number of stanzas from the client that were handled.
+    /// The stream cannot be resumed. The value says how many of the client's stanzas the server has handled.
     Ended(u32),
     /// Another connection has resumed the stream meanwhile.
     Taken,
@@ -134,24 +133,24 @@ pub(super) struct FoundStream {
     /// Whether the server might also have handled some stanzas beyond `handled`, which the client will
     /// repeat.
     pub(super) may_repeat: bool,
-    /// The last count that the client has acknowledged, and the stanzas after that count which it might have
-    /// received. The list is empty if the search came from a resuming client, which states its own count.
+    /// The client's count in its last `<a/>`, and the later stanzas that may have been written to it. If the
+    /// client is resuming, the list is empty, because its `<resume/>` says what it has received.
     pub(super) written: (u32, Vec<(Bytes, EncodedId)>),
     /// The nodes that the answering node has lost. When one is back, it reports what the session has missed.
     pub(super) absent: Vec<NodeId>,
     /// The client's IQ requests that are handled but not answered yet. This field and the next two are always
-    /// `Some`, and are options only because the encoding between nodes has them so.
+    /// `Some`. They are options only to keep the wire format unchanged.
     pub(super) requests: Option<Vec<OpenRequest>>,
     /// How the deduplication ids of the client's further stanzas are computed.
     pub(super) numbering: Option<StanzaNumbering>,
-    /// The value of `AdoptedFrom::has_merged`, which is left out when `description` is encoded.
+    /// Whether the session is an adopted one that has won a contest. The encoded `description` lacks this.
     pub(super) has_merged: Option<bool>,
 }
 
 /// Why a new session takes a stream over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
-    /// The client resumes the stream with this count.
+    /// The client resumes the stream. The value is its count of received stanzas.
     Resume(u32),
     /// The stream's node drains or stops.
     Move,
@@ -255,9 +254,9 @@ impl C2sListener {
             match lost.pop() {
                 // the stream might have been on this lost node, so search again once its sessions are adopted
                 Some(node) => adoption.wait_until_known(node).await,
-                // If the stream's node was lost just after it created the session, only the backup node might
-                // know of that session. So wait once until all nodes have noticed the recent losses,
-                // including those of the nodes that did not answer, and then search again.
+                // The stream's node might have been lost just after it created the session. Then only the
+                // backup node knows the session. So check whether the nodes that did not answer are lost,
+                // wait until all nodes have noticed the losses, and search one more time.
                 None if !has_waited
                     && adoption.wait_until_losses_are_noticed(&unanswered).await =>
                 {
@@ -316,7 +315,7 @@ impl C2sListener {
         StreamAnswer::Unknown
     }
 
-    /// Asks `node` without following a stream that has moved. A failed call counts as `Unknown`.
+    /// Asks only `node`, even if it answers that the stream has moved. Returns `Unknown` if the call fails.
     pub(super) async fn find_only_at(&self, node: NodeId, search: &StreamSearch) -> StreamAnswer {
         self.cluster.call(FIND, node, search).await.unwrap_or(StreamAnswer::Unknown)
     }
@@ -390,8 +389,8 @@ impl C2sListener {
         if let Some(from) = facts.adoption().filter(|_| search.h.is_some())
             && self.cluster.members().contains(from.node)
         {
-            // refer the client to the node from which the session was adopted: that node is back, and knows
-            // the last count that the client was told
+            // The session was adopted from a node that is back. Continue the search there, because that node
+            // knows the last count that the client was told.
             return Some(StreamAnswer::Moved(from.node));
         }
         let absences = &self.router.adoption.absences;
@@ -421,23 +420,22 @@ impl C2sListener {
         // if a later session has the same address, the client might have used it, so wait for the contest
         let is_undecided = search.h.is_some()
             && (self.sessions.successor_of(session).is_some() || self.has_outlived_rival(session));
-        // A draining node must wait too, not only a client, until the session has the earlier messages that
-        // it lacks. Otherwise the successor would get the held-back new messages before the older ones from
-        // the mailbox.
+        // The session may still lack earlier messages, for example from the mailbox. Even a drain must wait
+        // for them, or the successor would get the held-back new messages first.
         if session.stream.is_being_adopted() || !is_resumable || is_undecided {
             return Some(StreamAnswer::Pending);
         }
         let settled = async {
             tokens.wait_until_safe().await;
-            // Wait for the backup node to answer. Skip this for an adopted session, because its new copy
-            // might be made only after those of all other sessions.
+            // Check that the backup node still answers. An adopted session skips the check, because it may
+            // have to wait for its new copy until all other sessions have theirs.
             if search.h.is_some() && facts.adoption().is_none() {
                 self.router.adoption.backups.check_backup(session).await;
             }
         };
         let _ = timeout(SAFE_TIME_MAX, settled).await;
-        // do not describe a session that awaits a merge or was handed over meanwhile: the client's count
-        // might refer to the other session
+        // During the waits above, the session may have been handed over, or begun to wait for a merge. The
+        // client's count might then belong to the other session, so do not describe this one.
         if session.stream.awaits_merge() || session.stream.is_handed_over() {
             return None;
         }
@@ -445,10 +443,10 @@ impl C2sListener {
         let suspension = description.facts.suspension()?;
         let handled = tokens.safe_count();
         let (acknowledged, ready) = mirror.ready_stanzas();
-        // End the stream if it has a fork and the client has sent stanzas since the fork began. The silent
-        // node would resume the stream too, with another count of these stanzas. If the client resumed at
-        // both nodes, the second could report a lower count than the first. `handled` is safe to report: no
-        // node has reported more.
+        // End the stream if the client has sent stanzas since a fork began. The two sides of the fork then
+        // have different counts of these stanzas, and both would let the client resume. The client could so
+        // be told a high count first, and a lower one later. The answer may contain `handled`, because no
+        // node has told the client a higher count.
         let h = search.h.unwrap_or(acknowledged);
         if description.facts.open_fork(h).is_some() && tokens.has_passed_fork() {
             info!(jid = %session.jid, "a stream is not resumed: its count is in doubt, because a silent node may have another one");
@@ -458,8 +456,8 @@ impl C2sListener {
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
         else {
             return Some(match facts.adoption().is_some_and(|from| from.is_silent) {
-                // the client has received further stanzas from the silent node, so the counts of the adopted
-                // session are outdated
+                // the client has received more than the copy has, so the silent node may have gone on serving
+                // it, and this session's counts may be outdated
                 true => refuse_after_fork(session),
                 false => StreamAnswer::WrongCount { handled, sent: suspension.sent },
             });
@@ -498,7 +496,7 @@ impl C2sListener {
         } else {
             self.cluster.call(TAKE, owner, taking).await == Ok(true)
         };
-        // the successor's bind stamp must exceed the predecessor's, which a merge might have raised meanwhile
+        // the successor needs a higher bind stamp than its predecessor, whose stamp a merge may have raised
         if is_taken
             && taking.purpose != Purpose::Merge
             && let Some(successor) = self.sessions.local(taking.to.number)
@@ -514,7 +512,8 @@ impl C2sListener {
             self.resumption_table.read_state(id, account, |_| ()).await;
         }
         let is_described = |suspended: &SuspendedC2sStream| {
-            // refuse if the session has begun to wait for a merge: its successor would miss that merge
+            // A session that waits for a merge is handed over only in that merge. Any other successor would
+            // never get the stanzas that the merge brings.
             suspended.session.number == *from
                 && self.sessions.local(*from).is_some()
                 && (*purpose == Purpose::Merge || !suspended.session.stream.awaits_merge())
@@ -562,9 +561,10 @@ impl C2sListener {
                 }
             }
             Purpose::Merge => {
-                // If the loser of the contest is an adopted session, it need not pass on the stanzas that
-                // came from its copy, because the original session has them too. But if it has won an earlier
-                // contest, the original might be gone.
+                // This session has lost a contest. If it was adopted, its queue begins with the stanzas from
+                // the copy. The winner is usually the original session, which has these stanzas already, so
+                // they are dropped. But if this session has won an earlier contest (`has_merged`), the
+                // original might have ended then. Messages with a deduplication id are then passed on.
                 let has_merged = adoption.is_some_and(|from| from.has_merged);
                 session.stream.apply(StreamEvent::Merge(Instant::now()));
                 // the stanzas of the copy are passed on anyway if the original's node is still lost, because
@@ -605,7 +605,7 @@ impl C2sListener {
             }
             let mut rest = items.split_off(fixed_count.min(items.len()));
             if adoption.is_some() {
-                // an adopted session got its stanzas from several nodes, so their order must be restored
+                // an adopted session got its messages from several nodes, so sort them by archive id
                 archive_order::restore(&mut rest);
             }
             if session.is_asleep() {
@@ -636,8 +636,8 @@ fn refuse_after_fork(session: &BoundSession) -> StreamAnswer {
     StreamAnswer::Unknown
 }
 
-/// If the queued message `item` is also stored in the mailbox, makes it stay there even after `item` is
-/// delivered.
+/// A queued message can have a copy in the mailbox, which is normally removed when the message is delivered.
+/// This function detaches that copy from `item`, so that the copy stays in the mailbox.
 fn keep_stored_copy(item: &mut OutboxItem<DeliveryToken>) {
     if matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored()) {
         let only_id = DeliveryToken::default().with_dedup_id(item.token.dedup_id());

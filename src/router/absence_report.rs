@@ -1,4 +1,4 @@
-//! The report that a returning node gets from a node that took it for lost. The report has no stanzas:
+//! When a lost node comes back, each node that had given it up sends it a report. The report has no stanzas:
 //! `catch_up` brings those that the sessions have missed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,8 +8,8 @@ use jabiru_cluster::services::appended;
 use jabiru_session_manager::session::SessionNumber;
 use serde::{Deserialize, Serialize};
 
-/// What a node tells a node that it had given up, when that node is back. The `unused_` fields are always
-/// empty, and stay only because nodes of version 0.3.0 expect them in the encoding.
+/// Tells a returning node what has become of its sessions while it was absent. The `unused_` fields are
+/// always empty, and stay only because nodes of version 0.3.0 expect them in the encoding.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MissedReport {
     pub(crate) unused_accounts: Vec<(u64, (u8, Vec<u64>))>,
@@ -19,8 +19,8 @@ pub(crate) struct MissedReport {
     pub(crate) unused_flag: bool,
     /// For how long the node was absent.
     pub(crate) time: Duration,
-    /// The returning node's sessions, with their bind stamps, whose clients have meanwhile moved to a later
-    /// session and logged out there. The field is not encoded if there are no such sessions.
+    /// Sessions of the returning node that have lost their clients: each client has moved to a later session,
+    /// and has logged out there. The values are bind stamps. The field is not encoded if there are none.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(crate) logged_out: Option<BTreeMap<SessionNumber, u64>>,
 }

@@ -57,8 +57,8 @@ pub(crate) struct EnableRequest {
     pub(crate) is_resumable: bool,
     /// For how long, at most, the client wants its stream to stay resumable after a disconnection.
     pub(crate) seconds_max: Option<u32>,
-    /// Whether the request was part of the login (XEP-0386). The client then counts all stanzas of the
-    /// session.
+    /// Whether the request was part of the login (XEP-0386). The client then counts stanzas from the start of
+    /// the session.
     pub(crate) is_inline: bool,
 }
 
@@ -68,9 +68,9 @@ pub(crate) struct StreamManagementState {
     pub(crate) client_tokens: Arc<ClientTokens>,
     /// The stream's entry in the table of resumable streams, if the client has requested resumption.
     pub(crate) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
-    /// Whether the client has resumed as part of its login (XEP-0388). If so, no ping must directly follow
-    /// `<success/>`. xmpp.js would answer the ping while it is still verifying `<success/>`. It would not
-    /// count that answer, and would write it ahead of the stanzas that it sends again.
+    /// Whether the client has resumed as part of its login (XEP-0388). If so, the server must not send a ping
+    /// directly after `<success/>`. xmpp.js would answer the ping while it is still verifying `<success/>`.
+    /// It would not count its answer, and would send the answer before the stanzas that it repeats.
     pub(crate) is_resumed_inline: bool,
     /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
     /// further `<r/>` does not postpone the deadline.
@@ -177,8 +177,8 @@ impl C2sStream<'_> {
         client_tokens.unacknowledged_message(message)
     }
 
-    /// Answers the client's `<r/>` after the answer was delayed for `ACK_DELAY_MAX`, even if there is nothing
-    /// new to acknowledge because the client's messages are still being delivered.
+    /// Answers an `<r/>` of the client that has waited for `ACK_DELAY_MAX`. The answer is sent even if the
+    /// client's messages are still being delivered, so that the count has not grown.
     pub(crate) fn send_overdue_ack(&mut self) {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;
@@ -200,8 +200,8 @@ impl C2sStream<'_> {
         if let Some(state) = &mut self.stream_management {
             let waking = items.iter().map(|item| &item.bytes).filter(|bytes| may_wake(bytes));
             let mut unreported = waking.skip(state.reported_count).peekable();
-            // `can_wake` reads a table, so call it only if an unreported message exists: usually only
-            // presence is unacknowledged
+            // `can_wake` reads a table, so call it only if there is a new message to wake the client for.
+            // Usually only presence is unacknowledged.
             if unreported.peek().is_some() && router.hooks.can_wake(&self.session.jid) {
                 let messages: Vec<Bytes> = unreported.cloned().collect();
                 state.reported_count += messages.len();

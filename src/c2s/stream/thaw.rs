@@ -2,9 +2,9 @@
 //! another node, and have sent that node the same stanzas that still wait in this socket.
 //!
 //! The stream waits until each node has answered or is lost. If another node has adopted the session, the
-//! stream also waits for the merge. If another session now has the stream, only the acknowledgements in the
-//! socket are handled. The same applies if a node is absent and the client has closed the connection without
-//! ending its stream, because the client might have resumed at that node.
+//! stream also waits for the merge. Usually it then goes on. In two cases, it handles only the `<a/>`
+//! elements in the socket: if another session now has the stream, or if the client might have resumed at an
+//! absent node. The latter is assumed if the client has closed the connection without ending its stream.
 
 use std::future::poll_fn;
 use std::io;
@@ -81,10 +81,9 @@ impl C2sListener {
 }
 
 impl C2sStream<'_> {
-    /// After a standstill, waits until it is known whether this session still has its stream. If not, returns
-    /// an error, and the stanzas that were read are neither handled nor counted. A stream without resumption
-    /// never fails here, because its client would not send these stanzas again. May read more input into the
-    /// buffer.
+    /// After a standstill, waits until it is known whether this session still has its stream. If it has not,
+    /// this function fails, and the stanzas in the buffer are neither handled nor counted. It never fails for
+    /// a stream without resumption, whose client would not send these stanzas again. May read more input.
     pub(super) async fn confirm_ownership(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -111,16 +110,16 @@ impl C2sStream<'_> {
             biased;
             () = wait_for_takeover(Some(takeover)) => self.end_by_takeover(),
             () = self.session.ended() => {
-                // if the session has ended to send its client to another node, still accept the stanzas
+                // the client was asked to reconnect to another node: its last stanzas are still accepted
                 if self.session.stream.is_moving() {
                     return Ok(());
                 }
                 C2sStreamEnd::Written
             }
             () = decided => {
-                // The client might have resumed at an absent node, which cannot be asked. So if the client
-                // has closed this connection, its messages in the socket are not handled: they would get
-                // later timestamps than the newer messages that it has sent through that node.
+                // Go on, unless a node is absent and the client has closed this connection. The client might
+                // then have resumed at that node, and sent newer messages there. The old messages in this
+                // socket are not handled, because they would get later timestamps than the newer ones.
                 if absent_nodes(&listener.cluster).is_empty() || !is_abandoned(connection).await {
                     // add a `<delay/>` to the queued messages that have become late, as nothing was written
                     // during the wait

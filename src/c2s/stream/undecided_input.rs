@@ -61,7 +61,7 @@ impl C2sStream<'_> {
         let is_managed =
             |name| self.stream_management.is_some() && raw.is(name, STREAM_MANAGEMENT, CLIENT);
         let decision = self.decision(&raw);
-        // an `<a/>` never waits, because what the client has received does not depend on what it has sent
+        // an `<a/>` may overtake the waiting elements, because it is only about what the client has received
         if decision.is_none() && (self.undecided.is_none() || is_managed("a")) {
             return Some(raw);
         }
@@ -89,8 +89,8 @@ impl C2sStream<'_> {
         self.listener.router.filtering.decision(&message, origin)
     }
 
-    /// Fails with `end` if no elements wait for the filter. Otherwise remembers `end`, so that the stream
-    /// ends once the waiting elements are handled.
+    /// Ends the stream by returning `Err(end)`. If elements still wait for the filter, returns `Ok` instead,
+    /// and the stream ends once they are handled.
     pub(super) fn end_behind_undecided(&mut self, end: C2sStreamEnd) -> Result<(), C2sStreamEnd> {
         let Some(input) = &mut self.undecided else { return Err(end) };
         input.end.get_or_insert(end);
@@ -135,9 +135,8 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Whether the messages that wait for the filter must still be routed although the server has ended the
-    /// session. `false` if the client will send them again after a resumption, or if its account is banned or
-    /// removed.
+    /// Whether the messages that wait for the filter must still be routed after the session has ended. They
+    /// are dropped if the client will repeat them after a resumption, or if its account is banned or removed.
     fn outlasts_session(&self, input: &UndecidedInput) -> bool {
         let is_closed = matches!(input.end, Some(C2sStreamEnd::Closed));
         let account = self.session.jid.bare();

@@ -228,7 +228,7 @@ impl C2sListener {
                 let session = self.bosh.sessions.get(sid).map(|session| session.clone());
                 match session {
                     Some(session) => {
-                        // if the session has just ended, dropping `reply` reports that to the client
+                        // if the session has just ended, this fails, and the client gets `item-not-found`
                         let _ =
                             session.send(BoshRequest { body: request, bytes: body, reply }).await;
                     }
