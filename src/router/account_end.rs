@@ -93,8 +93,8 @@ pub async fn search<T: Send + 'static>(
     Ok(spawn_blocking(search).await.map_err(|_| aborted())??)
 }
 
-/// Returns the existing accounts that have a row whose key ends in a removed account's address, and for which
-/// `is_holder` is true.
+/// Finds the existing accounts that refer to a removed account. Such an account has a row whose key ends in
+/// the removed address. `is_holder` is then asked about each account, and can leave it out.
 ///
 /// # Errors
 /// [`ChangeError`] if the store cannot be read.

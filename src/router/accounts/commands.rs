@@ -32,7 +32,6 @@ impl AccountCommands {
         Arc::new(Self { router: router.clone(), modules: Arc::clone(modules) })
     }
 
-    /// Registers the handler for the commands that any node sends to this node.
     pub(crate) fn serve(self: &Arc<Self>) {
         self.modules.cluster.serve_in_queue(
             COMMAND,
@@ -72,7 +71,7 @@ impl AccountCommands {
             AccountCommand::Password(credentials) => {
                 Ok(accounts.set_credentials(account, credentials).await?.into())
             }
-            // also if the account no longer exists, so that an interrupted removal is continued
+            // runs even if the account no longer exists, so that it can continue an interrupted removal
             AccountCommand::Remove => Ok(self.router.removal.remove_account(account).await?.into()),
             AccountCommand::Ban(reason) => {
                 let confirmation = accounts.set_ban(account, Some(AccountBan::now(reason))).await?;
@@ -148,7 +147,6 @@ impl AccountCommands {
         Ok(AccountCommandDone { confirmation, count: u64::from(is_banned) })
     }
 
-    /// Builds the result of a command that has deleted `count` messages.
     fn deletion_result(&self, count: usize) -> AccountCommandDone {
         let nodes = u32::try_from(self.modules.cluster.members().count()).unwrap_or(1);
         AccountCommandDone {

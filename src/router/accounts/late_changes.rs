@@ -14,8 +14,9 @@ pub async fn push_late_changes(router: Arc<Router>) {
     tokio::join!(check_rosters(&router), check_for_extensions(&router));
 }
 
-/// Pushes the roster changes that were committed after their request had failed. Otherwise a client would
-/// never get them: the roster version of the next push includes them, so it would not fetch the roster again.
+/// Pushes the roster changes that were committed after their request had failed. Without this push, a client
+/// would never get such a change. The next push has a roster version that covers the change, so the client
+/// would assume that its roster is current.
 async fn check_rosters(router: &Arc<Router>) {
     let unanswered = &router.modules.contacts.unanswered;
     loop {

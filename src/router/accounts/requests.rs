@@ -48,8 +48,8 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
     from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
 }
 
-/// Whether `stanza` asks for a change of which other devices learn only by pushes or events. If the node is
-/// lost before these pushes or events are safe, the request is handled again, so that they are sent again.
+/// Whether `stanza` asks for a change that other devices hear of only through pushes or events. If the node
+/// is lost before these are safe, the request must be handled again, so that the devices still get them.
 fn is_pushed_change(stanza: &Stanza) -> bool {
     stanza.kind == Kind::Iq(IqType::Set)
         && stanza.child.as_ref().is_some_and(|child| {
@@ -73,7 +73,8 @@ pub(crate) async fn wait_for_received_rows(modules: &Modules) {
     modules.durable.flush().await;
 }
 
-/// Whether a lost node may have stored the change of this repeated subscription stanza but not announced it.
+/// Checks a repeated subscription stanza: a lost node may have stored its change without announcing it.
+/// Returns `false` if that can be ruled out.
 async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, StoreError> {
     let modules = &router.modules;
     let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return Ok(false) };
@@ -85,7 +86,7 @@ async fn may_be_unfinished(router: &Router, stanza: &Stanza) -> Result<bool, Sto
     subscriptions::is_unfinished_at_sender(modules, &from.bare(), &to.bare()).await
 }
 
-/// The state that a stanza which changes an account passes on to the effects of the change, such as pushes.
+/// What the effects of a change, such as roster pushes, need from the stanza that has caused the change.
 #[derive(Debug, Default)]
 struct Cause {
     /// Keeps the stanza that asks for the change unacknowledged until the effects have left this node. If
@@ -94,7 +95,7 @@ struct Cause {
     is_repeated: bool,
     /// The node that has forwarded the stanza here. `None` if the stanza entered the cluster at this node.
     entry_node: Option<NodeId>,
-    /// Keeps the row that marks the change as unfinished ([`Effect::Finish`]) until the effects have arrived.
+    /// Keeps the change marked as unfinished until its effects have arrived. Set by [`Effect::Finish`].
     unfinished: Transit,
     /// See [`Effect::Identify`].
     change: ChangeId,
@@ -128,7 +129,8 @@ impl Cause {
         RouteContext {
             token,
             transit,
-            // a lost node that was home node of both accounts might have changed the contact's roster too
+            // The stanza for the contact counts as repeated too. The lost node may have been the home node of
+            // both accounts, and may already have changed the contact's roster.
             is_repeated: self.is_repeated && effect.kind.is_subscription(),
             ..RouteContext::default()
         }
@@ -231,7 +233,7 @@ impl Router {
         to: &BareJid,
         mut context: RouteContext,
     ) {
-        // drop the transit, so that the sender's later stanzas need not wait for the answer to this one
+        // the transit makes the sender's later stanzas wait, and they need not wait for this answer
         if !stanza.kind.is_subscription() {
             context.transit = Transit::default();
         }
@@ -290,7 +292,6 @@ impl Router {
         self.change_subscription_in_queue(&account, stanza, context, Author::Account);
     }
 
-    /// Handles a subscription stanza in the queue of `account`. `author` says who has sent the stanza.
     fn change_subscription_in_queue(
         &self,
         account: &BareJid,
@@ -300,7 +301,7 @@ impl Router {
     ) {
         let mut cause = Cause::of(&context);
         let job = move |router: Arc<Self>, stanza: Stanza| async move {
-            // if the first attempt has left no unfinished change, the stanza and its effects count as new
+            // handle a repeated stanza like a new one, unless the first attempt may have stopped halfway
             let is_repeated = cause.is_repeated
                 && Box::pin(may_be_unfinished(&router, &stanza)).await.unwrap_or(true);
             cause.is_repeated = is_repeated;
@@ -334,7 +335,8 @@ impl Router {
                 || self.modules.durable.store_error().is_some(),
             ..RouteContext::default()
         };
-        // a query that follows a change counts as a change too, so that the next request cannot overtake it
+        // A query that follows a change goes to the home node too. It gets a token like a change, so that the
+        // next request takes the same route and cannot overtake it.
         if stanza.kind == Kind::Iq(IqType::Set) || context.follows_account_change {
             context.token = self.begin_account_change(session);
         }
@@ -346,9 +348,9 @@ impl Router {
         self.order.send_after_subscriptions(pair, stanza, context, Self::route_with);
     }
 
-    /// Returns the token for a stanza with which a client changes its account. This node's rows lack the
-    /// change at first, so the client's queries go to the account's home node until the token has ended and
-    /// this node has written the rows that it had received by then.
+    /// Returns the token for a stanza with which a client changes its account. The home node makes the
+    /// change, so this node's rows lack it at first. The client's queries therefore go to the home node for a
+    /// while: until the token has ended, and this node has written all rows that it had received by then.
     pub(crate) fn begin_account_change(&self, session: &BoundSession) -> DeliveryToken {
         let Some(session) = self.modules.sessions.local(session.number) else {
             return DeliveryToken::default();
@@ -425,7 +427,6 @@ impl Router {
         }
     }
 
-    /// Lets an extension answer `request` in the account queue `queue`, and carries out the answer's effects.
     fn answer_in_queue(
         &self,
         queue: &str,
@@ -473,8 +474,8 @@ impl Router {
                     let is_leaving =
                         routed.to.as_ref().is_some_and(|to| !self.modules.serves(to.domain()));
                     if let Some(node) = cause.entry_node.filter(|_| is_leaving) {
-                        // the stanza goes back to the node where it entered, so that it does not overtake
-                        // earlier stanzas that wait there
+                        // earlier stanzas to the other domain may still wait at the node where this stanza
+                        // entered, so send it through that node to keep the order
                         let header = EnvelopeHeader::new(EnvelopeCommand::AccountQueue, 0);
                         self.send_envelope(node, header.pack_stanza(&routed), context.token);
                         self.modules.cluster.barrier_with(node).await;

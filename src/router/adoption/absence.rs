@@ -95,14 +95,14 @@ pub struct Absences {
     members: RwLock<Arc<ClusterMembers>>,
     /// Number of pending waits for a `MissedReport`, which a node sends if it had given this node up.
     unreported_count: watch::Sender<usize>,
-    /// After each `MissedReport`, this node runs a barrier with all nodes, so that theirs have arrived too.
-    /// These are the unfinished barriers, by `report_count` at their start. `None` if one has not begun.
+    /// After each `MissedReport`, this node runs a barrier to wait for the reports of all other nodes. This
+    /// map has the unfinished barriers (`None` if not yet begun). The key is `report_count` at their start.
     returns: Mutex<BTreeMap<usize, Option<BarrierRound>>>,
     /// How often other nodes have reported that they had given this node up.
     report_count: AtomicUsize,
     /// When each node last reported that it had given this node up. Kept for [`RECORD_TIME_MAX`].
     reported_at: Mutex<HashMap<NodeId, Instant>>,
-    /// The clients whose streams have left this node with open requests since the last `MissedReport`.
+    /// Clients that have moved to another node with unanswered IQs. Each `MissedReport` clears this set.
     waiting_clients: Mutex<BTreeSet<Jid>>,
     /// This node's sessions, with their bind stamps, whose clients have reportedly logged out elsewhere.
     logged_out: Mutex<BTreeMap<SessionNumber, u64>>,
@@ -182,8 +182,8 @@ impl Absences {
         }
     }
 
-    /// Searches `changes` of the session table for logouts of clients that have a session on an absent node.
-    /// Must be called in order with the cluster's events.
+    /// Notes when a client of an absent node logs out at another node, as `changes` of the session table
+    /// show. Must be called in order with the cluster's events.
     pub(crate) fn note_logouts(&self, changes: &[RowChange]) {
         for absence in self.by_node.write().values_mut() {
             changes.iter().for_each(|change| absence.logouts.note(change));
@@ -267,7 +267,7 @@ impl Absences {
                 stand_ins.retain(|session| {
                     session.stream.adoption().is_some_and(|from| from.node == node)
                 });
-                // a handed-over session is never merged, so demanding a merge would only delay its successor
+                // skip handed-over sessions: no merge comes for them, and waiting would delay the successor
                 stand_ins.retain(|session| !session.stream.is_handed_over());
                 self.demand_merges(node, stand_ins, absence.since.elapsed());
                 self.report(node, absence);
@@ -278,8 +278,8 @@ impl Absences {
         self.by_node.write().retain(|_, one| !one.name.as_ref().is_some_and(is_restarted));
     }
 
-    /// Makes all sessions hold back new stanzas until `node` has reported which of them were adopted, if it
-    /// had given this node up. With `None`, the sessions wait for the reports of all nodes.
+    /// Makes this node's sessions hold back new stanzas until a barrier with `node` ends (with `None`: all
+    /// nodes). If `node` had given this node up, its report on the adopted sessions has arrived by then.
     fn hold_until_reported(self: &Arc<Self>, node: Option<NodeId>) {
         let sessions = self.modules.sessions.all_local().into_iter();
         let affected =
@@ -313,14 +313,13 @@ impl Absences {
         !self.returns.lock().is_empty()
     }
 
-    /// Whether this node was given up, and has not heard from `node` since. The copies of that node's
-    /// sessions may then be far behind.
+    /// Whether another node has reported that it gave this node up, and this node has not heard from `node`
+    /// since. If so, this node's copies of the sessions of `node` may be far behind.
     pub(super) fn is_returning_to(&self, node: NodeId) -> bool {
         let returns = self.returns.lock();
         returns.values().any(|round| round.as_ref().is_none_or(|round| !round.is_passed_by(node)))
     }
 
-    /// A number that rises whenever another node reports that it had given this node up.
     pub(super) fn report_count(&self) -> usize {
         self.report_count.load(Ordering::SeqCst)
     }
@@ -338,8 +337,8 @@ impl Absences {
         }
     }
 
-    /// Whether the stream of `jid` has left this node with open requests after this node came back. Such a
-    /// client still waits for its answers.
+    /// Whether the client `jid` still expects answers from this node, although its stream has moved to
+    /// another node. Only a move after the latest `MissedReport` counts.
     pub fn is_client_waiting(&self, jid: &Jid) -> bool {
         self.waiting_clients.lock().contains(jid)
     }
@@ -385,8 +384,8 @@ impl Absences {
         let _ = timeout(MERGE_TIME_MAX, alone).await;
     }
 
-    /// The absent nodes that may come back and report that the session `number` was adopted. `None` if the
-    /// session must not move to another node now, because such a report or a merge is due.
+    /// Checks whether the session `number` may move to another node. Returns `None` while it must wait for a
+    /// report or a merge. Otherwise returns the absent nodes that may still come back and send a report.
     pub fn unreported_nodes(&self, number: SessionNumber) -> Option<Vec<NodeId>> {
         let members = self.modules.cluster.members();
         let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
@@ -396,8 +395,8 @@ impl Absences {
         (has_all_reports && !session.stream.awaits_merge()).then_some(nodes)
     }
 
-    /// Whether all `nodes` are absent for this node too. If one is already back, a session that moves here
-    /// would miss that node's report on which sessions were adopted.
+    /// Whether all `nodes` are absent for this node too. A session may move here only then. A node that is
+    /// already back has sent its report, so the session would never learn whether it was adopted there.
     pub async fn are_absent(&self, nodes: &[NodeId]) -> bool {
         for node in nodes {
             // this node may be about to notice the loss
@@ -452,14 +451,14 @@ impl Absences {
             if !has_fork {
                 going_on.push(session);
             } else if session.mirror().is_some() {
-                // the merge with the adopted session of its stream brings all that this session has missed
+                // the adopted session has what this session has missed, so wait for their merge
                 unmerged.push(session);
             } else {
                 ended_count += usize::from(self.end(&session));
             }
         });
         log_ended(from, ended_count);
-        // a handed-over session is never merged, so demanding a merge would only delay its successor
+        // skip handed-over sessions: no merge comes for them, and waiting would delay the successor
         unmerged.retain(|session| !session.stream.is_handed_over() || self.has_logged_out(session));
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
         self.await_merges(from, unmerged, report.time, Self::go_on_unmerged);
@@ -467,8 +466,8 @@ impl Absences {
     }
 
     /// Makes each of `sessions` hold back new stanzas until it is merged with the other session of its
-    /// stream, on `node`. Ends it if the merge does not come. Skips sessions that were merged within the last
-    /// `time`.
+    /// stream, which is on `node`. If the merge does not come, the waiting session is ended. A session that
+    /// was already merged within the last `time` does not wait.
     pub(crate) fn demand_merges(
         self: &Arc<Self>,
         node: NodeId,
@@ -527,9 +526,9 @@ impl Absences {
         let _ = members.wait_for(|members| !members.contains(node)).await;
     }
 
-    /// Completes if the session that was adopted from the copy of `session` has ended, so that no merge will
-    /// come. Sessions that wait together share `has_rows`, so that this node waits only once for the other
-    /// nodes' rows in the session table.
+    /// Completes if no merge will come for `session`, because the adopted session of its stream has ended. To
+    /// find that out, this node needs the other nodes' session rows. Concurrent calls share `has_rows`, so
+    /// that they wait for these rows only once.
     async fn wait_until_unrivalled(
         &self,
         session: &BoundSession,
@@ -578,8 +577,9 @@ impl Absences {
         }
     }
 
-    /// Ends a session that has missed stanzas. Its queue is not written: after getting these newer stanzas,
-    /// the client would skip the missed ones. Returns `false` if it was already ended or handed over.
+    /// Ends a session that has missed stanzas. Returns `false` if it was already ended or handed over. The
+    /// queued stanzas are routed again instead of being written to the client. They are newer than the missed
+    /// ones, so a client that got them would skip the missed ones when it catches up.
     pub fn end(&self, session: &BoundSession) -> bool {
         if session.stream.is_handed_over() || self.modules.sessions.local(session.number).is_none()
         {
@@ -590,7 +590,7 @@ impl Absences {
         self.modules.sessions.release(session);
         let mut queued =
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
-        // if the stream goes on in the original session, the client still needs its IQ answers and pushes
+        // the client may go on in the original session, and then needs the queued IQ answers and pushes
         let has_original = session.stream.adoption().is_some()
             && self.router.adoption.original_of(self.router.me(), &session.row()).is_some();
         let is_needed = |stanza: &[u8]| {

@@ -19,7 +19,7 @@ use super::waiting_clients::PARKED;
 use super::{Adoption, Loss};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 
-/// Tracks which of the accounts that this node adopts from a lost node have got a message.
+/// Watches for messages to the accounts whose sessions this node is adopting from a lost node.
 #[derive(Debug)]
 pub(super) struct Addressees {
     without_message: Mutex<HashSet<Box<str>>>,
@@ -54,9 +54,9 @@ fn is_urgent(stanza: &[u8]) -> bool {
 }
 
 impl Adoption {
-    /// Starts tasks that move an account in `turns` to the front when it gets a message. After adopting each
-    /// batch of sessions, the caller must signal the returned channel, which starts a search of the parked
-    /// envelopes for such messages. If the channel is full, a search is already due.
+    /// Starts tasks that move an account to the front of `turns` when it gets a message. The caller must
+    /// signal the returned channel after each batch of adoptions. Each signal starts a search for messages in
+    /// the parked envelopes. If the channel is full, a search is already due.
     pub(super) fn watch_for_messages(
         self: &Arc<Self>,
         lost: NodeId,
@@ -85,7 +85,7 @@ impl Adoption {
         turn_end
     }
 
-    /// After each batch of adoptions, searches all nodes' newly parked envelopes for accounts with a message.
+    /// After each batch of adoptions, reads the newly parked envelopes of all nodes and notes the recipients.
     async fn search_parked(
         self: Arc<Self>,
         lost: NodeId,
@@ -107,7 +107,7 @@ impl Adoption {
         }
     }
 
-    /// Lets the account of `session` be adopted first if `is_urgent` accepts `stanza`. Call for each stanza.
+    /// Call for each stanza to `session`. An urgent message moves the account to the front of the adoption.
     pub(crate) fn note_new_stanza(&self, session: &BoundSession, stanza: &[u8]) {
         if session.stream.is_being_adopted() && is_urgent(stanza) {
             for addressees in self.losses.lock().values().filter_map(|loss| loss.addressees.get()) {

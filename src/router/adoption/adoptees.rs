@@ -32,7 +32,8 @@ pub(super) struct Recipients {
 #[derive(Debug)]
 enum Choice {
     Only(HashSet<SessionNumber>),
-    /// The adopted sessions that come from the given node or are in a handover, except the listed ones.
+    /// All sessions that were adopted from the given node, and all adopted sessions that are in a handover.
+    /// The set has the sessions to leave out.
     AllBut(NodeId, HashSet<SessionNumber>),
 }
 
@@ -78,7 +79,7 @@ impl Adoptees {
         self.ahead.contains(&number) && self.written.contains(&(number, stable_hash(envelope)))
     }
 
-    /// The sessions that are not in `ahead`. To be called only when all sessions are adopted.
+    /// The sessions that were not released early. The first call fixes them, so all must be adopted by then.
     pub(super) fn rest(&mut self, lost: NodeId) -> Arc<Recipients> {
         Arc::clone(self.rest.get_or_insert_with(|| {
             let mut sessions = self.all.clone();

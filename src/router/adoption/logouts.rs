@@ -1,6 +1,6 @@
-//! Notes which clients of an absent node continue in a later session on another node, and then log out. The
-//! later session leaves no row. Without these notes, the returning node would assume that the client of its
-//! own session is only asleep.
+//! While a node is absent, one of its clients may go on at another node, and then log out there. No row in
+//! the session table shows that afterwards, so the returning node would assume that the client is only
+//! asleep. This module notes such logouts, so that they can be reported to the returning node.
 //!
 //! The notes are only in memory. If they are lost before the absent node is back, that node keeps such a
 //! session until it expires. The only alternative is to end the sessions of all its sleeping clients.
@@ -49,7 +49,7 @@ impl Logouts {
             && row.bound >= session.latest
         {
             session.latest = row.bound;
-            // the expiry of a disconnected session is no logout: its client may be back at the absent node
+            // a disconnected session that expires is no logout: the client may have gone to the absent node
             session.has_logged_out = change.new.is_none() && row.flags & DISCONNECTED == 0;
         }
     }

@@ -2,7 +2,8 @@
 //! requests again, and would wait for ever.
 //!
 //! An adopted session sends the errors only when it is resumed. So a client that stays connected to a frozen
-//! node gets no errors, only that node's answers. A request that was running can be answered after its error.
+//! node gets no errors, only that node's answers. If the lost node was already handling a request, the client
+//! can get first the error and then the answer.
 
 use std::sync::Arc;
 
@@ -20,9 +21,9 @@ use jabiru_xmpp::stanza::Stanza;
 use super::Adoption;
 
 impl Adoption {
-    /// Sends errors for the unanswered IQs of `session` that a lost node has received. To be called before a
-    /// successor takes the stream, except in a merge. An adopted session must not send them earlier, because
-    /// the lost node may come back, keep the client, and answer the IQs.
+    /// Answers the open IQs of `session` with errors, if the node that received them is lost. Call this right
+    /// before a successor takes the stream, but not in a merge. Until then, an adopted session must not send
+    /// the errors, because the lost node may come back, keep the client, and answer the IQs.
     pub fn hand_requests_over(&self, session: &BoundSession) {
         let is_adopted = session.stream.adoption().is_some();
         for request in self.open_requests(session) {
@@ -34,7 +35,7 @@ impl Adoption {
         }
     }
 
-    /// Sends errors for the unanswered IQs that `lost` had got from clients whose streams have moved here.
+    /// A client may have sent IQs to `lost` before its stream moved here. Answers the open ones with errors.
     pub(super) fn fail_inherited_requests(self: &Arc<Self>, lost: NodeId) {
         for session in self.modules.sessions.all_local() {
             if !self.open_requests(&session).iter().any(|request| request.node == lost) {

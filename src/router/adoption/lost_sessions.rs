@@ -41,7 +41,7 @@ impl Adoption {
         copies: &mut HashMap<SessionNumber, Box<SessionCopy>>,
     ) -> LostSessions {
         let mut lost = LostSessions::new();
-        // by full JID: the bind stamp of the latest successor, and the successor's row if it has no copy
+        // maps a full JID to its latest successor: the bind stamp, and the row if the copy is missing
         let mut successors = HashMap::new();
         for entry in rows {
             let copy = copies.remove(&entry.number);
@@ -102,7 +102,7 @@ impl Adoption {
     pub(super) fn original_of(&self, owner: NodeId, row: &SessionRow) -> Option<SessionRef> {
         let account = row.jid.split('/').next().unwrap_or_default();
         let entries = self.modules.cluster.tables().sessions.find(account);
-        // an adoption raises the bind stamp by one, and a resumption by at least `STAMP_STEP`
+        // the original has a slightly lower bind stamp: adoption adds 1, resumption at least `STAMP_STEP`
         let original = entries.iter().find(|entry| {
             entry.owner != owner
                 && entry.row.jid == row.jid
@@ -111,8 +111,8 @@ impl Adoption {
         original.map(session_ref)
     }
 
-    /// Ends each adopted session on this node whose stream had a second session in `lost`, the sessions that
-    /// no node has adopted. The adopted session lacks the stanzas that only the second session had.
+    /// `lost` has the sessions that no node has adopted. If one shares its stream with an adopted session
+    /// here, ends the adopted session, because it lacks the stanzas that only the lost one had.
     pub(super) fn end_incomplete_streams(&self, lost: &[TableEntry<SessionRow>]) {
         let (sessions, table) = (&self.modules.sessions, &self.modules.cluster.tables().sessions);
         for TableEntry { row, .. } in lost {

@@ -56,7 +56,7 @@ fn named_sessions(command: &EnvelopeCommand, node: NodeId) -> Option<Vec<Session
     }
 }
 
-/// Holds a clone of the token of a room's envelope, and completes that clone when it is dropped.
+/// Keeps a room's envelope from counting as delivered while it is passed on. Dropping this ends the wait.
 struct RoomReceipt(EnvelopeToken);
 
 impl Drop for RoomReceipt {
@@ -103,8 +103,9 @@ impl Adoption {
         None
     }
 
-    /// If a lost node has not acknowledged a message for sessions that it had adopted, sends it to their
-    /// [`Self::originals`]. Routing it again would drop carbon copies, and messages that another device has.
+    /// Handles a message for sessions that the lost node had itself adopted: sends it to their original
+    /// sessions ([`Self::originals`]). Routing the message again is not enough, because that would drop a
+    /// carbon copy, or a message that another device already has.
     fn send_to_originals(&self, returned: &ReturnedEnvelope) {
         let EnvelopeCommand::Sessions(all) = &returned.header.command else { return };
         if returned.header.dedup_id.is_none() || !StanzaClass::of(&returned.content).is_message() {
@@ -118,8 +119,8 @@ impl Adoption {
         }
     }
 
-    /// Sends the messages in the `queue` of an adopted session that ends without a merge to the original
-    /// session of its stream. The original lacks them, because other nodes sent them only to the adopted one.
+    /// Called when an adopted session ends without a merge. Sends the messages in its `queue` to the original
+    /// session of the stream. The original lacks them, because other nodes sent them only to the adopted one.
     pub(super) fn send_queue_to_original(
         &self,
         session: &BoundSession,
@@ -146,8 +147,8 @@ impl Adoption {
         self.send_missed(to.owner, &envelope, to.owner, token, Transit::default());
     }
 
-    /// Passes an envelope for the node `lost` on to the node `to`. Keeps `receipt`, which delays the sender's
-    /// acknowledgement, until two nodes have the envelope.
+    /// Passes an envelope for the node `lost` on to the node `to`. The stanza's sender gets no
+    /// acknowledgement while `receipt` exists, so `receipt` is kept until two nodes have the envelope.
     fn send_missed(
         &self,
         to: NodeId,
@@ -175,8 +176,8 @@ impl Adoption {
         self.modules.cluster.deliver_with_token(to, envelope, token);
     }
 
-    /// Handles an envelope that was meant for the node `lost`. If the envelope is addressed to one of the
-    /// [`Self::originals`], `lost` is this node itself.
+    /// Delivers an envelope that was meant for the node `lost` to the sessions adopted from that node. An
+    /// envelope for an original session ([`Self::originals`]) arrives here too, with this node as `lost`.
     pub(crate) fn receive_missed(&self, lost: NodeId, envelope: &Bytes, token: DeliveryToken) {
         let Ok((header, content)) = EnvelopeHeader::unpack(envelope) else {
             warn!(%lost, "dropped an envelope for a lost node: its header is unreadable");
@@ -286,8 +287,8 @@ impl Adoption {
         }
     }
 
-    /// Writes a stanza to the adopted `sessions` that its envelope lists. If no session takes the stanza, it
-    /// is routed again, unless `is_taken` says that a session has got it earlier.
+    /// Writes a stanza to `sessions`, the adopted sessions that its envelope lists. Routes the stanza again
+    /// if no session has it afterwards. The caller sets `is_taken` if a session has already got the stanza.
     fn write_named<'a>(
         &self,
         sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
@@ -367,7 +368,7 @@ impl Adoption {
     }
 }
 
-/// The router as extensions see it for a parked PEP event: it writes only to the given adopted sessions.
+/// The router handle with which extensions deliver a parked PEP event. Writes only to the given sessions.
 #[derive(Debug)]
 struct ForAdopted(Arc<Router>, Arc<Recipients>);
 

@@ -1,7 +1,7 @@
 //! Adoption: when a node is lost, the backup nodes of its resumable sessions continue these sessions.
 //!
-//! 1. The rows of those sessions linger, so stanzas are still addressed to the lost node. They come
-//!    back at once, and are parked behind the envelopes that the node had not acknowledged.
+//! 1. The rows of those sessions linger, so stanzas are still addressed to the lost node. The cluster returns
+//!    these envelopes at once. They are parked behind those that the lost node had not acknowledged.
 //! 2. Each backup node creates disconnected sessions from its copies, and publishes their rows. They
 //!    hold back new stanzas.
 //! 3. Each node asks all nodes what they have adopted, and passes its parked envelopes on (`missed`).
@@ -135,7 +135,7 @@ struct Loss {
     wishes: mpsc::UnboundedSender<Wish>,
     /// Finds the accounts for which a message waits. Set only if the sessions are adopted in several batches.
     addressees: OnceLock<Arc<Addressees>>,
-    /// The sessions whose adoption `waiting_clients` completes next. Their rooms already know of it.
+    /// The sessions that `waiting_clients` releases next. Their rooms have been told of the adoption.
     announced: Mutex<Vec<SessionNumber>>,
     /// The parked envelopes of other nodes that `waiting_clients` has fetched.
     read_so_far: Arc<tokio::sync::Mutex<ParkedByNode>>,
@@ -227,8 +227,8 @@ impl Adoption {
         }
     }
 
-    /// If this node has never met `node`, waits until the other nodes have heard from `node` or have adopted
-    /// its sessions. Stanzas sent before that could be lost: this node parks nothing for an unknown node.
+    /// This node parks nothing for a node that it has never met, so stanzas for that node could be lost. If
+    /// `node` is such a node, waits until the other nodes have heard from it or have adopted its sessions.
     pub async fn wait_for_unmet_node(&self, node: NodeId) {
         let is_met = self.modules.cluster.members().contains(node)
             || self.router.node_changes.is_known(node)
@@ -239,7 +239,7 @@ impl Adoption {
         }
     }
 
-    /// Waits until `node` has answered, or is lost and this node knows where its sessions are.
+    /// Waits until `node` answers a barrier. If `node` is lost, waits to learn where its sessions are now.
     pub async fn wait_until_known(&self, node: NodeId) {
         self.wait_for_stage(node, Stage::Forwarded).await;
     }
@@ -262,9 +262,9 @@ impl Adoption {
             || self.loss_of(node).is_some_and(|loss| loss.is_after_standstill)
     }
 
-    /// Maps each session that the lost `node` had adopted from a third node to its original session, if that
-    /// third node is back. The original must then get the session's messages. Leaves out sessions that were
-    /// resumed or adopted again.
+    /// The lost `node` may itself have adopted sessions from a third node. If that third node is back, the
+    /// original sessions there must get the messages for the adopted ones. Returns the original of each such
+    /// adopted session, unless a client has resumed the session or another node has adopted it again.
     pub fn originals(&self, node: NodeId) -> Arc<HashMap<SessionNumber, SessionRef>> {
         let loss = self.loss_of(node);
         let adopters = loss.as_ref().and_then(|loss| loss.adopters.get());
@@ -287,8 +287,8 @@ impl Adoption {
         is_adopting
     }
 
-    /// Waits until all nodes have noticed the recent losses of nodes, after checking whether the `unanswered`
-    /// nodes are lost too. Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
+    /// Waits until all nodes have noticed each recent loss of a node. First checks the `unanswered` nodes,
+    /// which may be lost too. Returns `false` if no node was lost recently, or after `NOTICE_TIME_MAX`.
     pub async fn wait_until_losses_are_noticed(&self, unanswered: &[NodeId]) -> bool {
         let noticed = async {
             for &node in unanswered {
@@ -405,8 +405,8 @@ impl Adoption {
         let is_returning = self.absences.is_returning_to(node);
         let former = self.modules.cluster.members();
         async move {
-            // After a standstill, wait for other nodes to report that they had given this node up. If `node`
-            // counts as silent, noticing its loss took so long that such reports have arrived.
+            // After a standstill, other nodes may be about to report that they gave this node up, so wait.
+            // That is needless if `node` is silent: noticing its loss took so long that the reports are here.
             if is_returning || !is_after_standstill || former.is_silent(node) {
                 return is_returning;
             }
@@ -459,7 +459,8 @@ impl Adoption {
         let mut lost = resumable;
         lost.retain(|entry| !adopters.by_number.contains_key(&entry.number));
         if !lost.is_empty() {
-            // a second node may be lost too: its sessions must be adopted before `end_incomplete_streams`
+            // A second node may be lost too. Adopt its sessions first, because `end_incomplete_streams` must
+            // see them to end those that share a stream with a session in `lost`.
             self.behind_returned(|| ()).await;
             self.wait_for_all_losses(Stage::Adopted).await;
         }
@@ -549,7 +550,7 @@ impl Adoption {
         }
         let this = Arc::clone(self);
         let loss = Arc::downgrade(loss);
-        // until the adoption ends and closes the channel, completes it early for clients that ask to resume
+        // this task releases sessions early when their clients ask to resume; it ends with the adoption
         spawn(async move {
             while let Some(wish) = wishes.recv().await
                 && let Some(loss) = loss.upgrade()
@@ -624,7 +625,6 @@ impl Adoption {
         }
     }
 
-    /// Passes the envelopes that are parked for `node` to `visit`.
     pub(crate) fn for_each_parked(&self, node: NodeId, visit: impl FnMut(&ReturnedEnvelope)) {
         if let Some(loss) = self.loss_of(node) {
             loss.parked.lock().iter().flatten().for_each(visit);

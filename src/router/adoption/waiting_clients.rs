@@ -1,8 +1,8 @@
 //! Releases (ends the adoption of) sessions whose clients wait, ahead of the other sessions of the lost node.
 //!
-//! When all nodes and the rooms know an adopted session, nothing more is parked for it. This node then reads
-//! the parked envelopes of all nodes, writes the session's stanzas, and releases the session. The envelopes
-//! stay parked at their senders. When they are passed on later, the released session is skipped.
+//! Once all nodes and the session's rooms know of its adoption, nothing more is parked for the session. This
+//! node then reads the parked envelopes of all nodes, writes the session's stanzas, and releases it. The
+//! envelopes stay parked at their senders. When they are passed on later, the released session is skipped.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) const PARKED: Service<(NodeId, usize), Parked> =
         .deadline(STEP_TIME_MAX)
         .repeatable();
 
-/// The lost node's sessions to which the asked node is still handing over streams, and the parked envelopes.
+/// A node's answer: the sessions on the lost node to which it still hands streams over, and its envelopes.
 type Parked = (Vec<SessionNumber>, Vec<Bytes>);
 
 /// The parked envelopes that this node has read so far, by the node that has parked them.
@@ -56,7 +56,7 @@ impl Adoption {
             self.router.resumption.wait_for_announcement(session.number).await;
         }
         loss.announced.lock().extend(sessions.into_keys());
-        // one request to each node serves all sessions that have gathered while this lock was held
+        // the task that gets this lock next handles all announced sessions, with one request to each node
         let mut parked = Arc::clone(&loss.read_so_far).lock_owned().await;
         let mut numbers = std::mem::take(&mut *loss.announced.lock());
         if numbers.is_empty() {
@@ -70,7 +70,7 @@ impl Adoption {
         }
         for (node, call) in calls {
             let Ok((successors, envelopes)) = call.await else {
-                // skip `node` if it is lost too; otherwise give up, because its envelopes are missing
+                // go on if `node` is lost too; if it lives, stop, because its envelopes are missing
                 cluster.barrier_with(node).await;
                 if cluster.members().contains(node) {
                     return None;
@@ -80,7 +80,8 @@ impl Adoption {
             numbers.retain(|number| !successors.contains(number));
             parked.entry(node).or_default().extend(envelopes);
         }
-        // a node answers with no envelopes if it has just passed them on, so wait until those have arrived
+        // A node that has just passed its parked envelopes on has none left for its answer. Wait until these
+        // envelopes have arrived here.
         cluster.barrier().await;
         if cluster.members().contains(lost) {
             return None;

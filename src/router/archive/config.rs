@@ -45,9 +45,9 @@ pub enum ArchivePolicy {
 
 impl Default for Config {
     fn default() -> Self {
-        // unmeasured defaults: a client that was offline for four weeks misses nothing; 10,000
-        // messages take about 5 MB; a sender may write 30,000 messages of 500 bytes to other
-        // accounts each day; uploads are refused well before the floor of free space
+        // Unmeasured defaults. A client that was offline for four weeks misses nothing. 10,000 messages take
+        // about 5 MB. A sender may write 30,000 messages of 500 bytes to other accounts each day. As a disk
+        // fills up, uploads are refused long before it reaches `free_bytes_min`.
         Self {
             enabled: true,
             rooms: true,

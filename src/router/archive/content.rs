@@ -38,7 +38,7 @@ pub fn retraction<E: Inspect>(children: &[E]) -> Option<&E> {
     retraction.or_else(|| children.iter().find(|element| Part::of(*element) == Part::Retraction))
 }
 
-/// The id of the message that a message with these children retracts.
+/// If a message is a retraction, returns the id that it retracts. `children` are the message's elements.
 pub fn retracted_id(children: &[Element]) -> Option<&str> {
     retraction(children)?.attribute("id")
 }

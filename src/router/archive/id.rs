@@ -8,8 +8,7 @@ use std::str::FromStr;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::table::RowKey;
 
-/// Number of hexadecimal digits in each half of an id's text. The first half is the time, and the
-/// second half is the random number.
+/// Number of hexadecimal digits in each half of an id's text: first the time, then the deduplication id.
 const DIGITS: usize = 16;
 
 /// Upper bound for the time in a real archive id (year 2255). An id that this server has not made can have

@@ -52,9 +52,9 @@ const NO_ARCHIVES: &str = "this server has no archives";
 pub const DISKS_BEHIND: &str =
     "the disks of this server are too slow at the moment: try again later";
 
-/// Maximum size of the messages that wait for the disks at one home node. Usually, the node where a message
-/// enters the cluster refuses it long before this limit. The limit is for messages that enter at a node of an
-/// older version, or that this server sends itself. An unmeasured default.
+/// Maximum size of the messages that wait for the disks at one home node. An unmeasured default. It is rarely
+/// reached, because the node where a message enters refuses the message much earlier. That check misses
+/// messages that enter at a node of an older version, and those that this server sends itself.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// The position of a message in an archive. Part of the protocol between nodes.
@@ -155,7 +155,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Reads the first messages of `period` from the archive of an account or, with `room`, of a room.
+    /// Reads the first messages of `period` from the archive of `owner`. Pass `room` if `owner` is a room.
     fn read_period<'a>(
         &'a self,
         owner: &'a BareJid,
@@ -189,9 +189,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(vec![None; places.len()])))
     }
 
-    /// Stores a `period` in which nodes were apart. A client that has read its archive past the period's
-    /// start might have missed messages, so its later queries return that period's messages again. Works on
-    /// any node.
+    /// Records that nodes were apart during `period`. A client may have read its archive while messages of
+    /// that period were missing. So if the client has read past the period's start, its later queries return
+    /// the period's messages again. Works on any node.
     fn store_separation(&self, period: Period) -> ArchiveFuture<'_, Result<(), ChangeError>> {
         let _ = period;
         Box::pin(ready(Ok(())))
@@ -202,8 +202,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Checks that the disks can take another message. Must be called before a message is added. The limit is
-    /// doubled if `is_delivered_anyway`: a refusal would not stop that message, only leave it unarchived.
+    /// Checks that the disks can take another message. Call this before adding one. `is_delivered_anyway`
+    /// means that a refusal would only leave the message unarchived. Such a message gets twice the limit.
     ///
     /// # Errors
     /// The error for the sender, if too many messages wait for the disks.
@@ -328,8 +328,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Removes the messages of a room's archive that `clearing` selects, and the room's stored setting that
-    /// turns archiving on or off. Called when a room ends or is destroyed, and before a room is created. With
+    /// Clears a room's archive when the room ends or is destroyed, and before a room is created. `clearing`
+    /// says which messages are removed. The room's choice to be archived or not is removed too. With
     /// [`Clearing::Nothing`], returns the time of the last archived message, in microseconds since 1970.
     fn clear_room<'a>(
         &'a self,
@@ -375,7 +375,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(()))
     }
 
-    /// Finds the message that clients know by `id` in the archive of `owner`, with original and corrections.
+    /// Finds a message, its original and its corrections in the archive of `owner`. `id` is an archive id.
     fn find_versions<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -386,8 +386,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     }
 
     /// Replaces `message` and its corrections in an account's archive by XEP-0424 tombstones that refer to
-    /// `retraction`. `message` can be from the archive of the other party. Returns `None` if this archive
-    /// lacks the message. The caller must then call `Erasures::raise` to erase the text elsewhere.
+    /// `retraction`. `message` can be from the other party's archive. Returns `None` if this archive lacks
+    /// it. In any case, the caller must call `Erasures::raise` afterwards, to erase the text elsewhere.
     fn remove_message<'a>(
         self: Arc<Self>,
         account: &'a BareJid,

@@ -105,7 +105,7 @@ pub fn is_reading(message: &Stanza) -> bool {
 }
 
 impl Meaning {
-    /// The meaning of a message with these children.
+    /// Finds out from a message's child elements what the message does to its conversation.
     pub fn of(children: &[View<'_>]) -> Self {
         let description = Description::of_children(children);
         let named = |part: Part| {

@@ -1,5 +1,5 @@
-//! The archiving preferences of an account (XEP-0441), or the choice of a room's owner. Imports and
-//! exports need them also in a build without archives.
+//! An account's archiving preferences (XEP-0441), and a room owner's choice whether the room is archived.
+//! Imports and exports need both, even in a build without archives.
 
 use jabiru_store::budget::Need;
 use jabiru_store::schema::BackupPolicy;

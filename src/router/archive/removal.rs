@@ -15,8 +15,8 @@ pub struct MessageVersions {
     pub message: QueriedMessage,
     /// The archive ids of its original and other corrections that still have content, newest first.
     pub others: Vec<String>,
-    /// The ids that retractions in a chat must refer to: those of the original, and of `message` if it is a
-    /// correction. An id is left out if its author has used it again for another message.
+    /// The ids for which to send retractions in a chat. These are the ids of the original and, if `message`
+    /// is a correction, its ids too. An id is left out if the author has reused it for another message.
     pub names: Vec<String>,
 }
 

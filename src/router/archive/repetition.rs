@@ -75,8 +75,8 @@ impl NamedMessage {
     }
 }
 
-/// Whether the client might have sent `message` in its former session too. That needs a recent login, a UUID,
-/// and either a failed resumption before the login or a `<delay/>` in the message.
+/// Whether the client might have sent `message` in its former session too. The login must be recent, and the
+/// message must have a UUID. Also, a resumption must have failed, or the message must have a `<delay/>`.
 pub(crate) fn may_be_resent(session: &BoundSession, message: &Stanza) -> bool {
     (session.follows_failed_resumption() || DELAY_NAMESPACE.find(&message.payload).is_some())
         && session.age() <= LOGIN_AGE_MAX

@@ -64,8 +64,8 @@ impl ArchivedRoomMessage {
     }
 }
 
-/// The time at which a message for a room entered the cluster. It is part of the message's id, so that every
-/// home node gives the message the same id, and a late message has the same stamp on both sides of a split.
+/// The time at which a message for a room entered the cluster. The message's id contains this time. So every
+/// home node gives the message the same id, and both sides of a split give a late message the same stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sending {
     /// In microseconds since 1970, by the clock of the node where the message entered the cluster.
@@ -75,16 +75,18 @@ pub struct Sending {
 }
 
 impl Sending {
-    /// The time in a message's id is at most this much earlier than the time of its position in the archive.
-    /// With a much larger gap, the archive would assume that a clock was ahead (`archive/store/record.rs`).
+    /// A message that has waited has an earlier time in its id than in its archive position. This limits the
+    /// gap. With a much larger one, the archive would assume that a clock was ahead
+    /// (`archive/store/record.rs`).
     pub const WAIT_MICROS_MAX: u64 = 9_000_000;
 
-    /// A message that reaches its room within this time can be placed in the archive at the time in its id.
-    /// After a longer wait, a former home node may have assigned later positions. Unmeasured default.
+    /// A message that reaches its room within this time is archived at its time of sending, if possible. A
+    /// slower one is not, because a former home node may have used later positions. Unmeasured default.
     pub const PROMPT_MICROS_MAX: u64 = 100_000;
 
-    /// Returns the time for the id of a message that is archived at `position`. Devices sort by this time, so
-    /// it never decreases from one message of a sender to the next, however long they have waited.
+    /// Returns the time for a message's id: the time of sending, but at most `WAIT_MICROS_MAX` before
+    /// `position`, and not after it. Devices sort by this time, so it must not decrease from one message of a
+    /// sender to the next, however long they have waited.
     pub fn id_micros(self, position: ArchivePosition) -> u64 {
         self.micros.clamp(position.micros.saturating_sub(Self::WAIT_MICROS_MAX), position.micros)
     }
@@ -104,14 +106,14 @@ pub enum SenderVisibility {
 pub enum Clearing {
     /// All messages, including earlier ones that only absent nodes have.
     All,
-    /// Only the messages that this room shows. A namesake on absent nodes keeps its own messages.
+    /// Only the messages that this room shows. Absent nodes may have a namesake, whose messages must stay.
     Own(RoomReader),
-    /// No messages, because they may belong to a room that goes on at absent nodes.
+    /// No messages, because a room of this name may still run on absent nodes.
     Nothing,
 }
 
-/// Identifies the room that reads an archive, so that it does not show the messages of a namesake that is
-/// members-only or has a password.
+/// The room on whose behalf an archive is read. Namesakes share one archive, and a room must not show the
+/// messages of a namesake that is members-only or has a password.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RoomReader {
     /// The founder of the room.

@@ -123,7 +123,6 @@ impl AccountRemoval {
         }
     }
 
-    /// Cleans up after removed accounts at the request of another node.
     pub(crate) fn answer_account_end(
         self: &Arc<Self>,
         request: AccountEndRequest,

@@ -191,7 +191,7 @@ impl AccountRemoval {
     ) -> Result<EndedAccounts, StoreError> {
         let mut ended = EndedAccounts::default();
         for account in accounts {
-            // an account's removal must not precede its creation, which a fast clock may have dated
+            // a fast clock may have dated the creation in the future, and the removal must not be earlier
             let incarnation = self.modules.accounts.incarnation(account)?;
             let created_millis = incarnation.map_or(0, AccountIncarnation::created_millis);
             let now = self.modules.durable.cluster_time_millis();
@@ -206,7 +206,7 @@ impl AccountRemoval {
             .map_err(|_| ChangeError::Store("the roster cannot be read".into()))?;
         self.router.apply_effects(effects);
         self.router.apply_effects(vec![Effect::CloseSessions(account.clone())]);
-        // also delete the archive: clients cannot see it any more, but the database's views still show it
+        // delete the archive too: clients no longer see it, but it would still show in the database's views
         let now =
             RecordId::first_at(self.modules.durable.cluster_time_millis().saturating_mul(1_000));
         self.delete_account_data(account).await?;
@@ -220,7 +220,8 @@ impl AccountRemoval {
         account: &BareJid,
         is_complete: bool,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
-        // reports first: if this node dies now, another node finds the removal unfinished and reports it
+        // Report the removal before the mark is deleted. If this node dies in between, another node finds the
+        // mark and reports the removal, so the report is never lost.
         let created = self.modules.accounts.incarnation(account)?;
         let created = created.map_or(0, AccountIncarnation::created_millis);
         let event = ServerEvent::AccountRemoved(account, created);
@@ -241,8 +242,9 @@ impl AccountRemoval {
         Ok(confirmation)
     }
 
-    /// Completes the removals whose cleanup in other modules is still due, and repeats that cleanup if a node
-    /// may have missed it. Also forgets the names of removed accounts when they expire. Runs forever.
+    /// Completes the removal of marked accounts: has the other modules clean up, then deletes the mark. It
+    /// also repeats a cleanup that a node may have missed, and forgets the names of removed accounts when
+    /// they expire. Runs forever.
     pub async fn complete_removals(self: Arc<Self>) {
         let mut failures = 0;
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
@@ -343,9 +345,9 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The accounts of this home node that the search `pass` must check for a removal. Usually these are the
-    /// accounts whose rows were written since the last search. With `pass.is_review`, they are all accounts
-    /// whose row in `ACCOUNTS` has one of the `labels`.
+    /// Returns the accounts that may have been removed and have this node as their home node. Usually these
+    /// are the accounts whose rows were written since the last pass. An occasional full pass
+    /// (`pass.is_review`) takes all accounts whose row in `ACCOUNTS` has one of the `labels` instead.
     async fn ended_accounts(
         &self,
         pass: &DeletionPass,
@@ -377,7 +379,6 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The accounts that are marked as being removed, and have this node as their home node.
     async fn marked_accounts(&self) -> Result<Vec<BareJid>, ChangeError> {
         let store = Arc::clone(&self.modules.accounts);
         Ok(self.at_home(search(move || store.being_removed()).await?))
@@ -416,7 +417,6 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// Queues the removal of an account that is marked for removal.
     pub(crate) fn queue_removal(&self, account: BareJid) {
         let this = Arc::clone(&self.router.removal);
         let name = account.clone();
