@@ -27,7 +27,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::sessions::SessionRegistry;
 
-/// When the account was last used, such as for a login. All times here are milliseconds since 1970.
+/// The time of each account's last use, such as a login. Times in this file are milliseconds since 1970.
 pub(super) const USES: OwnerTable<(), u64> = OwnerTable::of_accounts(96, "last uses");
 
 /// Since when all nodes record the uses of accounts. Backups leave this row out: a restored backup lacks the
@@ -35,7 +35,7 @@ pub(super) const USES: OwnerTable<(), u64> = OwnerTable::of_accounts(96, "last u
 pub(super) const RECORDED_SINCE: GlobalTable<(), u64> =
     GlobalTable::global(139, "start of the record of uses").with_backup(BackupPolicy::Excluded);
 
-/// Asks a node for its start time, and for an account's last use that it has in memory (0 if none).
+/// Asks a node when it started, and when an account was last used there (0 if it has no time in memory).
 const UNSTORED: Service<String, (u64, u64)> =
     Service::new(220, "last use of an account", Codec::TEXT, Codec::POSTCARD);
 
@@ -127,7 +127,7 @@ impl AccountUses {
             last = last.max(noted);
             last_start = last_start.max(started);
         }
-        // other nodes report only unstored uses, and a stored one might not be on this node's disk yet
+        // nodes do not report the uses that they have stored, and this node may still be writing those
         self.durable.flush().await;
         let stored = self.stored_or_created(account).await?;
         let forgotten = stored.saturating_add(2 * PRECISION_MILLIS).min(last_start);
@@ -206,7 +206,7 @@ impl AccountUses {
         {
             return Ok(());
         }
-        // cap the time: if this node's clock is ahead, a future time would delay deleting unused accounts
+        // this node's clock may be ahead, and a future time would delay the purge, so cap the time
         let time = self.time_of(self.started).min(self.durable.deletion_time_millis());
         self.durable.change([RECORDED_SINCE.put(&(), &time)]).await.map(drop)
     }
@@ -221,8 +221,8 @@ impl AccountUses {
         Ok(online.max(rows.get(&USES, &())?))
     }
 
-    /// Returns the time of the account's last stored use, or of its creation if that is later. An imported
-    /// account counts as used at its creation, because its imported last activity can be out of date.
+    /// Returns the time of the account's last stored use, but no earlier than its creation. This matters for
+    /// an imported account, whose last activity is from before the import, and can be out of date.
     async fn stored_or_created(&self, account: &str) -> Result<u64, StoreError> {
         let incarnation = self.durable.load(account).await?.incarnation()?;
         let created = incarnation.map(|incarnation| incarnation.created_millis());

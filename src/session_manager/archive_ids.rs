@@ -1,4 +1,4 @@
-//! Lets the webhook event that reports a message wait for the ids that archives give to that message.
+//! A webhook event reports a message together with its archive ids. These types let it wait for the ids.
 
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::watch;

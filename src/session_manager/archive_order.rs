@@ -1,5 +1,5 @@
-//! Restores the order of a session's messages after a fault, when they arrive from other sessions' queues,
-//! from returned envelopes and from archives. Their archive ids (XEP-0359) show the original order.
+//! Sorts a session's messages back into their original order, by their archive ids (XEP-0359). After a fault,
+//! they arrive in any order: from other sessions' queues, from returned envelopes and from archives.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -17,13 +17,13 @@ use crate::written_stanza::written_attribute;
 /// id is assumed to come from another server.
 const AGE_MICROS_MAX: u64 = 1 << 42;
 
-/// Where a message that a session has missed was found, during a round of catching up.
+/// Where a round of catching up has found a missed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     /// In the queue of another session. The order of that queue is right even for unarchived messages.
     Queue,
-    /// In another session's queue, after stanzas that are still missing. Several such parts of queues are
-    /// sorted by this value: the bind stamp of the session to which the part was addressed.
+    /// In another session's queue, but earlier stanzas of that queue have not arrived yet. The value is the
+    /// bind stamp of the session to which the message was addressed. Such messages are sorted by it.
     BehindGap(u64),
     Archive,
 }
@@ -51,8 +51,8 @@ pub fn restore(items: &mut Vec<OutboxItem<DeliveryToken>>) -> Option<Vec<usize>>
     restore_from(items, &order)
 }
 
-/// Like [`restore`], but first moves the `missed` messages in front of all other items. This also orders the
-/// missed messages that are in no archive.
+/// Moves the `missed` messages to the front, sorts them by time, and then does what [`restore`] does. Unlike
+/// `restore`, this also sorts missed messages that are in no archive.
 pub(super) fn restore_missed(
     items: &mut Vec<OutboxItem<DeliveryToken>>,
     missed: &[(DedupId, Source)],
@@ -65,8 +65,8 @@ pub(super) fn restore_missed(
         source_of(item).filter(|it| matches!(it, Source::BehindGap(_)))
     });
     let mut keys: Vec<(u64, usize, usize)> = Vec::with_capacity(items.len());
-    // Messages from a queue must keep their order, so each one's time is capped at that of the next one. A
-    // message's own time can be too late, because a `<delay/>` is added some time after the sending.
+    // Sorting by time must not reorder the messages of a queue. But a message's time can be too late, because
+    // a `<delay/>` is added some time after the sending. So no message gets a later time than the next one.
     let mut next_in_queue = u64::MAX - 1;
     for (place, (index, item)) in queue.into_iter().enumerate().rev() {
         let time = || time_of(&item.bytes).unwrap_or(u64::MAX - 1);
@@ -84,12 +84,12 @@ pub(super) fn restore_missed(
     restore_from(items, &Vec::from_iter(keys.into_iter().map(|(.., index)| index)))
 }
 
-/// Like [`restore`], but starts from the order of the indexes in `first_order`.
+/// Arranges `items` as `first_order` says, which lists their indexes. Then does what [`restore`] does.
 fn restore_from(
     items: &mut Vec<OutboxItem<DeliveryToken>>,
     first_order: &[usize],
 ) -> Option<Vec<usize>> {
-    // for each archive, the times and indexes of the messages that are already in order
+    // for each archive, the time and index of each message so far that need not move
     let mut staying: HashMap<&[u8], Vec<(u64, usize)>> = HashMap::new();
     let mut keys: Vec<(usize, u64, usize)> = Vec::with_capacity(items.len());
     for (index, item) in first_order.iter().filter_map(|former| items.get(*former)).enumerate() {

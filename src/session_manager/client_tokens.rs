@@ -9,9 +9,8 @@
 //! account in the offline store.
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends. If the
-//! session has a backup node, an acknowledgement also waits until that node has the count to be acknowledged.
-//! Presence and roster changes enter that count only when they have taken effect
-//! ([`ClientTokens::hold_latest`]).
+//! session has a backup node, the server first sends its new count there, and then acknowledges. It counts a
+//! presence or a roster change only once that has taken effect ([`ClientTokens::hold_latest`]).
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is
 //! safe. The answer might then only repeat the last acknowledgement. In that case, the server
@@ -44,8 +43,8 @@ use crate::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 use crate::stanza_numbering::{StanzaNumbering, recipient_hash};
 
-/// If a resumed client does not answer the ping of [`ClientTokens::expect_repetitions`], this many of its
-/// stanzas count as possible repetitions. This is an unmeasured default.
+/// A resumed client might never answer the ping that marks the end of its repetitions. The server stops
+/// expecting repetitions after this many stanzas. This is an unmeasured default.
 const RESENT_MAX: u64 = 8_192;
 
 /// Prefix of the id of the ping that follows `<resumed/>`.
@@ -108,8 +107,8 @@ struct StanzaCounts {
     unanswered_count: u8,
     /// All stanzas up to this number have been passed to the router.
     processed: u64,
-    /// The stanzas, by number, whose effects only this node has so far. The count that is sent to the backup
-    /// node stops before the first of them.
+    /// The numbers of the stanzas that `hold_latest` keeps out of the backup node's count, because no other
+    /// node has their effects yet. That count stops before the lowest number.
     held: BTreeSet<u64>,
     /// The server's count as the backup node has it. `None` if the session has no backup node.
     mirrored: Option<u64>,
@@ -127,8 +126,8 @@ struct StanzaCounts {
 struct Resending {
     /// The number of the last stanza that might be a repetition.
     last: u64,
-    /// The random part of the id of the ping that follows `<resumed/>`. Only the answer with this id shows
-    /// that the client has finished resending: it might also repeat its answers to earlier pings.
+    /// The random part of the id of the ping that follows `<resumed/>`. A resumed client might also resend
+    /// its answers to earlier pings, and this number tells them from the answer to this ping.
     question: u64,
     /// Whether the ping has yet to be sent.
     is_deferred: bool,
@@ -143,7 +142,7 @@ pub struct ClientToken {
     number: u64,
     message: Bytes,
     /// When the server received the message, for the metric `delivery_time`. `None` if the client does not
-    /// use stream management, and so gets no acknowledgement.
+    /// use stream management. The server then sends no acknowledgement.
     since: Option<Instant>,
     tries: u8,
     is_done: bool,
@@ -245,7 +244,7 @@ impl ClientTokens {
         }
         let mut count = self.lock();
         let number = count.received;
-        // too late if the backup node's count might already include the stanza: that count must never go back
+        // a processed stanza might be in the backup node's count already, and that count must never go back
         if number <= count.processed || !count.held.insert(number) {
             return Transit::default();
         }
@@ -263,22 +262,22 @@ impl ClientTokens {
         to_wire_count(self.lock().safe)
     }
 
-    /// Notes that a fork begins: a silent node might continue the stream too. That node has counted at least
-    /// the stanzas that this node can acknowledge now.
+    /// Notes that a fork begins: a silent node might continue the stream too. Remembers how many stanzas this
+    /// node can acknowledge now, because the silent node's count is at least as high.
     pub fn note_fork(&self) {
         let mut count = self.lock();
         count.at_fork = Some(count.acknowledgeable());
     }
 
-    /// Notes that the count at the fork, if there is a fork, is unknown. The silent node might have any
-    /// lower count than this node.
+    /// Forgets the count that `note_fork` has remembered, if any. From now on, this node assumes that the
+    /// silent node's count can be as low as 0.
     pub fn forget_count_at_fork(&self) {
         let mut count = self.lock();
         count.at_fork = count.at_fork.map(|_| 0);
     }
 
-    /// Whether the client has sent more stanzas than this node could acknowledge when the stream forked. If
-    /// so, the counts of this node and of the silent node can differ.
+    /// Whether this node and the silent node of a fork might have different counts. That is possible once
+    /// this node has received a stanza beyond the count that `note_fork` has remembered.
     pub fn has_passed_fork(&self) -> bool {
         let count = self.lock();
         count.at_fork.is_some_and(|at_fork| count.received > at_fork)
@@ -289,8 +288,8 @@ impl ClientTokens {
         self.numbering.clone()
     }
 
-    /// Notes that errors no longer reach the client. Call this before the stream ends: see
-    /// [`Self::last_count`].
+    /// Call this before the stream ends. From then on, the client would not get the error if the server
+    /// refused a stanza. So later stanzas are not acknowledged ([`Self::last_count`]).
     pub async fn close(&self) {
         *self.is_closed.write().await = true;
         let mut count = self.lock();
@@ -298,9 +297,9 @@ impl ClientTokens {
         count.exclude_from(next);
     }
 
-    /// Returns the count for the stream's last acknowledgement. If a message was refused with a temporary
-    /// error that could not reach the client, the count stops before it, so that the client sends it again.
-    /// Stanzas received after [`Self::close`] are left out too: a room's error for them would be lost.
+    /// Returns the count for the stream's last acknowledgement. The client must send a message again if it
+    /// has missed a temporary error for it, so the count stops before such a message. It also stops before
+    /// the stanzas that arrive after [`Self::close`], because a room's error for them would be lost.
     pub fn last_count(&self) -> u32 {
         to_wire_count(self.lock().taken())
     }
@@ -318,10 +317,10 @@ impl ClientTokens {
         let _ = all_safe.await;
     }
 
-    /// Notes that the client's next stanzas might repeat stanzas that were already handled. Returns the id
-    /// for a ping to the client. The answer to the ping is a new stanza, so it follows all repetitions and
-    /// marks their end. An `<a/>` cannot serve as this mark: it is no stanza, and slixmpp writes it ahead of
-    /// its queue.
+    /// Notes that the client's next stanzas might repeat stanzas that were already handled. Returns an id,
+    /// with which the caller must ping the client. The client answers after it has resent its old stanzas, so
+    /// the answer marks the end of the repetitions. An `<a/>` would not do: it is no stanza, and slixmpp
+    /// sends it ahead of its queued stanzas.
     pub fn expect_repetitions(&self) -> String {
         let question = rand::random();
         let mut count = self.lock();
@@ -403,8 +402,8 @@ impl ClientTokens {
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
         let (number, is_repeated) = {
             let mut count = self.lock();
-            // A message that might be a repetition is first looked up in the archives, and a new message must
-            // not overtake it. So new messages are treated alike until all earlier stanzas are safe.
+            // A possible repetition is first looked up in the archives, and a new message must not overtake
+            // it. So new messages are looked up too, until all earlier stanzas are safe.
             let (received, is_idle) = (count.received, count.safe == count.received);
             count.resending.take_if(|resending| is_idle && resending.last <= received);
             count.received += 1;
@@ -432,7 +431,6 @@ impl ClientTokens {
         let _ = self.mark_safe(number);
     }
 
-    /// Whether all received stanzas are safe, as defined at the top of this file.
     #[cfg(test)]
     pub(super) fn are_all_safe(&self) -> bool {
         let count = self.lock();
@@ -525,7 +523,7 @@ impl ClientTokens {
         true
     }
 
-    /// Sends the acknowledgement that the client waits for, if it can cover all stanzas.
+    /// Sends an acknowledgement if the client has requested one, and all stanzas can be acknowledged.
     fn acknowledge_if_requested(&self, mut count: MutexGuard<'_, StanzaCounts>) {
         if !count.is_requested || count.acknowledgeable() < count.received {
             return;
@@ -566,9 +564,9 @@ impl StanzaCounts {
 }
 
 impl ClientToken {
-    /// If the stream is resumable, makes the deduplication id depend on a hash of `stanza`. The message's
-    /// number is not enough: if a resumed client omits a message, a new message gets the same number. A
-    /// `<delay/>` is left out of the hash, because clients add one to the messages that they send again.
+    /// If the stream is resumable, mixes a hash of `stanza` into the deduplication id. The message's number
+    /// alone is not enough: a resumed client might not resend a message, and its next message then gets that
+    /// number. The hash ignores `<delay/>`, because clients add one when they resend a message.
     pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
         if self.client_tokens.mirror.get().is_some() {
             self.hash = if stanza.id.is_some() {

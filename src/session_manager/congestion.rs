@@ -70,15 +70,13 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Interval between two reads from a slowed client.
 ///
-/// The client is slowed because one recipient's outbox is over half full. But the client's acknowledgements
-/// and its stanzas for other recipients must still get through, so reading does not stop completely. At 8 KiB
-/// per read, the client can send 32 kB a second. The free half of the outbox can absorb that much for as long
-/// as senders are slowed.
+/// Reading does not stop completely: only one recipient's outbox is filling up, and the client's
+/// acknowledgements and its stanzas for other recipients must get through. At 8 KiB per read, the client can
+/// send 32 kB a second. At that rate, the free half of the outbox lasts as long as the slowing.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of senders that are tracked for one over half-full outbox. Further senders are not slowed.
-/// Slowing them would gain little: if so many senders share one outbox, the average sender can have added
-/// only a little.
+/// Maximum number of senders that are tracked for one crowded outbox. Further senders are not slowed. That
+/// matters little: with so many senders, each has added only a few bytes on average.
 const SENDERS_MAX: usize = 1_024;
 
 /// When an outbox is over half full, all senders together may fill 1 / `SHARE` of its free space. This is an
@@ -100,8 +98,8 @@ pub struct Congestion {
     /// The domains of this server's accounts and rooms. A client from these domains is slowed individually,
     /// and a room never. If a sender is from any other domain, that whole domain is slowed.
     own_domains: DomainSet,
-    /// For each over half-full outbox, the senders that are filling it. The key is the number of the session
-    /// or server link that owns the outbox. Sessions and links never share a number.
+    /// The senders that are filling each crowded outbox. The key is the number of the session or server link
+    /// that owns the outbox. Sessions and links never share a number.
     crowded_outboxes: DashMap<u64, Arc<OutboxSenders>, DefaultHashBuilder>,
     throttled: DashMap<SessionNumber, ThrottledClient, DefaultHashBuilder>,
     /// Number of this node's slowed clients. It is usually 0, and then a client can be read without a lookup
@@ -121,14 +119,13 @@ pub struct Congestion {
 #[derive(Debug)]
 struct ThrottledClient {
     until: Instant,
-    /// Time of the last read from the client since it was slowed. It is read once per `READ_INTERVAL`.
+    /// When this node last read from the client. `None` until the first read after the slowing began.
     last_read: Option<Instant>,
 }
 
 /// The sender of a stanza, which is slowed down if it fills an outbox.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum StanzaSource {
-    /// A client session.
     Session(SessionRef),
     /// The streams of another server or component.
     Domain(Box<str>),
@@ -147,9 +144,9 @@ impl std::fmt::Display for StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether no sender is slowed for this outbox. Set while the recipient has read nothing for
-    /// `STALL_TIME_MAX`. Also set for good once the outbox is at most half full, because no task would then
-    /// stop the slowing.
+    /// While this is set, the outbox slows no sender. It is set while the recipient has read nothing for
+    /// `STALL_TIME_MAX`. It is also set for good when the outbox is no longer crowded: the task that watches
+    /// the outbox then ends, and could not release a sender any more.
     is_stalled: AtomicBool,
 }
 
@@ -241,7 +238,7 @@ impl OutboxSenders {
 }
 
 impl Congestion {
-    /// Creates the flow control, and starts the task that ends the slowing of clients when it expires.
+    /// Creates the flow control, and starts the task that releases slowed clients when their time is up.
     /// `own_domains` are all domains of this server, including those of chat rooms.
     pub fn new(cluster: Arc<Cluster>, own_domains: DomainSet) -> Arc<Self> {
         let (crowded_outboxes, throttled, slowed) =
@@ -280,7 +277,7 @@ impl Congestion {
         let senders = self.watch_outbox(number, queue);
         if senders.count_bytes(sender.clone(), stanza.len(), free_bytes, Instant::now()) {
             let _order = self.notice_order.lock();
-            // check again: the slowing might have ended meanwhile, because the outbox has drained
+            // check again under the lock: the outbox might have drained and released its senders meanwhile
             if senders.is_waiting(&sender) {
                 debug!(number, %sender, "an outbox is congested; slowing down a sender");
                 self.notify_sender(sender, true);
@@ -330,7 +327,7 @@ impl Congestion {
                 let (congestion, watched) = (Arc::clone(self), Arc::clone(&senders));
                 spawn(async move {
                     congestion.monitor_outbox(&watched, &*queue).await;
-                    // other tasks may still hold `watched`; keep them from slowing any further sender
+                    // `note_stanza` may still be using `watched`, and must not slow another sender
                     watched.is_stalled.store(true, Ordering::Relaxed);
                     congestion.crowded_outboxes.remove(&number);
                     congestion.release_senders(&watched);
@@ -408,8 +405,8 @@ impl Congestion {
     /// Starts or stops slowing down this node's incoming streams from `domain`. The domain belongs
     /// to another server or to a component.
     ///
-    /// Returns whether the slowing was started, extended or ended. If so, and if this node created the
-    /// notice, the caller must send the notice to the other nodes.
+    /// Returns `true` if the call has started, extended or ended the slowing. The node where the notice
+    /// originates must then send it to the other nodes.
     fn apply_domain_notice(
         &self,
         DomainThrottleNotice { domain, waits }: &DomainThrottleNotice,
@@ -420,7 +417,7 @@ impl Congestion {
         }
     }
 
-    /// Lets this node read from a client at full speed again, because its slowing or its session has ended.
+    /// Stops slowing a client. Also called when its session ends.
     pub(super) fn release_client(&self, session: SessionNumber) {
         if self.throttled_count.load(Ordering::Relaxed) > 0
             && self.throttled.remove(&session).is_some()

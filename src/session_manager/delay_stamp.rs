@@ -2,12 +2,12 @@
 //! stamp, a client shows the message as new and after later messages, or rings for a call that is over. An
 //! archived message gets the same stamp whichever route it takes.
 //!
-//! Messages that are not late get no stamp, because clients treat a stamped message as history. A device
-//! sorts unstamped messages by their time of arrival, which the server does not know. So the device can show
-//! a late message before a message that was sent a moment earlier and was still on its way.
+//! Messages that are not late get no stamp, because clients treat a stamped message as history. This has a
+//! price. A device sorts stamped messages by their stamps, and others by their arrival. So it can show a late
+//! message before an unstamped one that was sent a moment earlier, but was still on its way.
 //!
-//! Stamps are as exact as the clocks. An archive is in the order of arrival, so a message in it can have an
-//! earlier stamp than the message before it.
+//! Stamps are as exact as the clocks. An archive keeps messages in the order of their arrival, so their
+//! stamps need not ascend.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -34,22 +34,21 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const END: &[u8] = b"</message>";
 
-/// How the content of a carbon copy (XEP-0280) that this server has serialised begins and ends.
+/// The first and last bytes of the payload of a carbon copy (XEP-0280), as this server serialises it.
 const CARBON_TAGS: [(&str, &str); 2] = [
     ("<received xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></received>"),
     ("<sent xmlns='urn:xmpp:carbons:2'>", "</message></forwarded></sent>"),
 ];
 
-/// The `<stanza-id/>` begins at most this many bytes before the end of a message, even with the longest
-/// address.
+/// How many bytes at the end of a message are searched for its `<stanza-id/>`. Enough for the longest JID.
 const TAIL_BYTES: usize = 2_560;
 
 /// Finds the namespace of `<delay/>`. Built once, because every message is searched for it.
 static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY));
 
-/// Returns the archive's JID and the time from the last `<stanza-id/>` in `xml`, which is a message, its
-/// content or its carbon copy. Returns `None` if that id does not end with `dedup_id`, as is the case with
-/// ids from other servers.
+/// Reads the last `<stanza-id/>` in `xml`, and returns the archive's JID and the time in the id. `xml` is a
+/// message, its payload or its carbon copy. Our archive ids consist of a time and the deduplication id. If
+/// the id does not end with `dedup_id`, for example because another server made it, returns `None`.
 fn archive_entry(xml: &[u8], dedup_id: Option<DedupId>) -> Option<(&[u8], SystemTime)> {
     // `memmem::rfind` would prepare a searcher for each message
     let mut tags = memchr::memrchr_iter(b'<', xml).map(|at| &xml[at..]);
@@ -95,8 +94,8 @@ pub(super) fn stamp_micros(stanza: &[u8]) -> Option<u64> {
 
 /// The `from` of each `<delay/>` in a stanza that this server has serialised.
 pub(super) fn stampers(stanza: &[u8]) -> impl Iterator<Item = &[u8]> {
-    // cut each tag at the next `<`: in a CDATA section, thousands of matches might each be scanned up to the
-    // same distant `>`
+    // Cut each match at the next `<`. Otherwise a CDATA section with thousands of `<delay ` would be slow,
+    // because each match would be scanned up to the same distant `>`.
     let tags = memmem::find_iter(stanza, b"<delay ")
         .filter_map(|at| stanza.get(at + 1..)?.split(|byte| *byte == b'<').next());
     tags.map(|tag| written_attribute(tag, b" from='"))
@@ -113,8 +112,8 @@ pub fn stamped(
 ) -> Option<Bytes> {
     let open = stanza.strip_suffix(END)?;
     let entry = archive_entry(open, dedup_id);
-    // If an archived message has only its sender's `<delay/>`, the server adds its own, because not every
-    // client trusts the sender's.
+    // Usually any `<delay/>` is enough. But an archived message needs one from the server or the archive,
+    // because not every client trusts a `<delay/>` from the sender.
     let is_of_server =
         |from: &[u8]| from == domain.as_bytes() || entry.is_none_or(|(by, _)| by == from);
     if stampers(open).any(is_of_server) {
@@ -130,8 +129,8 @@ pub fn stamped(
     Some(bytes.into())
 }
 
-/// Adds a `<delay/>` from `domain` with the present time to a pubsub event, even if its item contains one.
-/// Used when the event is kept for an absent node, because it can then arrive after later events.
+/// Stamps a pubsub event that is kept for an absent node, because the event can arrive after later ones. The
+/// `<delay/>` is from `domain`, and has the present time. A `<delay/>` inside the item does not count.
 pub fn stamped_event(event: &Bytes, domain: &str) -> Bytes {
     let (content, rest) = event.split_at(memmem::rfind(event, b"</event>").unwrap_or(0));
     stamped(rest, None, domain, SystemTime::now())

@@ -76,7 +76,7 @@ pub struct MirroredDuty {
     dedup_id: Option<DedupId>,
     /// The token that the message had before it was queued. Empty once the backup node has the message.
     sender: Mutex<DeliveryToken>,
-    /// The message. This node routes it again if its token is dropped when `sender` is already empty.
+    /// The message, for routing it again if this duty is dropped. That is needed only once `sender` is empty.
     message: Option<Bytes>,
     recovery: RecoverySender,
     overdue_count: AtomicU32,
@@ -129,14 +129,15 @@ impl Transit {
         Self(Some(Arc::new(guard)))
     }
 
-    /// Creates a transit that keeps `token` from ending until the stanza has arrived. If the token is for
-    /// another node's envelope, that node then learns of the arrival from the acknowledgement.
+    /// Creates a transit that keeps `token` from ending until the stanza has arrived. If the stanza came in
+    /// an envelope, this delays the envelope's acknowledgement, which then tells the sending node of the
+    /// arrival.
     pub fn delaying(token: &DeliveryToken) -> Self {
         Self(Some(token.share().into_held()))
     }
 
-    /// Like [`Self::delaying`]. In addition, the sender is not acknowledged before the stanza has arrived,
-    /// even if two nodes have the message by then. An acknowledgement that is already due is not delayed.
+    /// Like [`Self::delaying`], but also delays the early acknowledgement that the sender gets when two nodes
+    /// have the message. If that acknowledgement is already due, it is not delayed.
     pub fn delaying_ack(token: &DeliveryToken) -> Self {
         struct Share(DeliveryToken);
         impl Drop for Share {
@@ -167,7 +168,7 @@ impl Transit {
         self.0.is_none()
     }
 
-    /// The shared guard, which lasts as long as any clone of it. `None` if this value is empty.
+    /// The value that all clones of this transit share. Holding it prolongs the transit. `None` if empty.
     pub(crate) fn held(&self) -> Option<&Arc<dyn Any + Send + Sync>> {
         self.0.as_ref()
     }
@@ -179,17 +180,14 @@ struct SharedToken {
     duty: Duty,
     /// The worst [`TokenEnd`] of any holder so far.
     end: AtomicU8,
-    /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
     /// Whether `awaited_events` includes a write to the archive's disks ([`DeliveryToken::expect_disk`]).
     awaits_disk: AtomicBool,
-    /// Whether [`DeliveryToken::release_sender`] was called.
     is_released: AtomicBool,
-    /// Number of events that must still happen before the sender gets its acknowledgement, although the token
-    /// has not ended. The events are:
+    /// The sender can get an early acknowledgement, before the token ends. This counts the events that must
+    /// happen first:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
-    /// - An archive is sure to get the message even if this node crashes. There is one such event
-    ///   for each archive that the message goes to.
+    /// - For each archive of the message: the archive is sure to get it, even if this node crashes.
     awaited_events: AtomicU8,
 }
 
@@ -218,12 +216,11 @@ pub enum Duty {
     /// The message is on its way to the recipient's archive. The `FlowGuard` keeps later messages for that
     /// archive from overtaking it.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The message is being copied to the sender's archive, or from a room to its recipient's archive. The
-    /// `FlowGuard` keeps the messages for that archive in order.
+    /// A copy of the message is on its way to the sender's archive. Also used when a room's message is copied
+    /// to a recipient's archive. The `FlowGuard` keeps the messages for that archive in order.
     ///
-    /// The wrapped token is a handle of the original message's token. So the acknowledgement to the sender
-    /// waits for the archive, but the delivery to the recipient does not. No sender waits for the copy of a
-    /// room's message.
+    /// The wrapped token is a share of the original message's token. So the sender's acknowledgement waits
+    /// for the archive, while the delivery goes ahead. If the message is from a room, no sender waits.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive.
     LocalArchive(DeliveryToken),
@@ -259,8 +256,8 @@ impl DeliveryToken {
         Self(self.0.clone())
     }
 
-    /// Wraps this handle of a shared token in a new token. With [`Self::watch`] on the new token, the caller
-    /// can follow its own delivery without waiting for the other holders of the shared token.
+    /// Wraps this share in a token of its own, which ends without waiting for the other shares. So the caller
+    /// can [`Self::watch`] the new token to learn when its own delivery has ended.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -334,7 +331,8 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns the wrapped token that notifies the sending client, application or node, or else `self`.
+    /// Skips the wrapping tokens, and returns the one that notifies the sender: a client, application or
+    /// node. Returns `self` if there is nothing to skip.
     pub fn of_sender(&self) -> &Self {
         match self.duty() {
             Some(
@@ -371,8 +369,8 @@ impl DeliveryToken {
         Self::new(Duty::InTransit(transit, self))
     }
 
-    /// Returns a token that keeps a stanza from being lost while it waits in a queue: `self`, unless it is
-    /// empty. Otherwise a new token, which makes this node route the stanza again if the token is dropped.
+    /// Keeps a stanza from being lost while it waits in a queue. A token with a duty does that already, and
+    /// is returned as it is. An empty token is replaced by one that routes the stanza again if it is dropped.
     pub fn with_queue_duty(self, recovery: &RecoverySender, stanza: &Stanza) -> Self {
         match self.duty() {
             Some(_) => self,
@@ -380,9 +378,9 @@ impl DeliveryToken {
         }
     }
 
-    /// Wraps `self` in a token for `message` in the queue of a resumable session. `self` ends when the backup
-    /// node has the message, so that the sender need not wait for the client, or else with the returned
-    /// token.
+    /// Returns the token for `message` while it is in the queue of a resumable session. The new token wraps
+    /// `self`, and ends it as soon as the backup node has the message. So the sender need not wait for the
+    /// receiving client. If the new token ends before that, `self` ends with it.
     pub fn until_mirrored(self, recovery: &RecoverySender, message: &Bytes) -> Self {
         Self::new(Duty::Mirrored(MirroredDuty {
             dedup_id: self.dedup_id(),
@@ -408,9 +406,9 @@ impl DeliveryToken {
         Self::default().with_dedup_id(dedup_id)
     }
 
-    /// Notes that two nodes have the message in memory. Its sender may then get an acknowledgement,
-    /// although the token has not ended. If the message goes to archives, the acknowledgement waits
-    /// until the archives cannot lose the message either: see [`Self::expect_archive`].
+    /// Notes that two nodes have the message in memory, so that the sender can be acknowledged before the
+    /// token ends. If the message goes to archives, the acknowledgement still waits until it is safe there
+    /// too ([`Self::expect_archive`]).
     pub fn note_replicated(&self) {
         if let Some(token) = &self.0
             && !token.is_replicated.swap(true, Ordering::SeqCst)
@@ -421,21 +419,20 @@ impl DeliveryToken {
 
     /// Makes the acknowledgement to the sender wait until the message is safe in one more archive.
     ///
-    /// Call this function before sending the message to that archive. Then wrap `self` in an outer
-    /// token with the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The message
-    /// counts as safe in either of these cases:
+    /// Call this before sending the message to that archive. Then wrap `self` in an outer token with the duty
+    /// [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The wait is over in either of these cases:
     /// - The outer token is ended by a call, not dropped.
-    /// - [`Self::note_replicated`] is called on the outer token, because two nodes have the
-    ///   message, and the disk is not awaited any more ([`Self::expect_disk`]).
+    /// - Two nodes have the message, and [`Self::note_replicated`] is called on the outer token. If
+    ///   [`Self::expect_disk`] was called on that token, the message must also be on the archive's disks.
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    /// Makes the acknowledgement to the sender wait until the token ends, or until the message is
-    /// on the disks of its archive ([`TokenWatch::note_archived`]). Has no effect if the sender is
-    /// waiting for that already, or is not waiting any more.
+    /// Delays the sender's acknowledgement until the archive has the message on its disks
+    /// ([`TokenWatch::note_archived`]), or until the token ends. Does nothing if the acknowledgement waits
+    /// for the disks already, or is already due.
     pub fn expect_disk(&self) {
         let Some(token) = &self.0 else { return };
         if !token.awaits_disk.load(Ordering::SeqCst) && token.await_further_event() {
@@ -449,11 +446,10 @@ impl DeliveryToken {
         }
     }
 
-    /// Returns a handle of this token for an archive on this node to end once it has stored the message.
+    /// Returns a share of this token for an archive on this node, which ends it after storing the message.
     ///
-    /// Normally the sender gets its acknowledgement once two nodes have the message. But if this node
-    /// crashed, the other node would not archive the message. So this call makes the acknowledgement wait for
-    /// the archive too.
+    /// The sender's acknowledgement then waits for that archive. It is not enough that a second node has the
+    /// message: that node only delivers it, and would not archive it if this node crashed.
     pub fn share_with_archive(&self) -> Self {
         match self.duty() {
             Some(Duty::RecipientArchive(..)) => {
@@ -464,9 +460,9 @@ impl DeliveryToken {
         }
     }
 
-    /// Refuses the message with a temporary error, which `send_error` sends. If the sender is a client of
-    /// this node whose stream is ending, the error cannot reach it. The message then stays unacknowledged, so
-    /// that the client sends it again.
+    /// Refuses the message: calls `send_error`, which must send a temporary error. A client of this node
+    /// cannot get the error if its stream is ending. In that case the server does not acknowledge the
+    /// message, so that the client sends it again.
     pub fn refuse(&self, send_error: impl FnOnce()) {
         match self.of_sender().duty() {
             Some(Duty::Client(client_token)) => client_token.refuse(send_error),
@@ -548,8 +544,9 @@ impl SharedToken {
         }
     }
 
-    /// Carries out an earlier [`DeliveryToken::release_sender`] once the archives have the message. The call
-    /// is not passed to a wrapped token sooner, because that token does not know of these archives.
+    /// If [`DeliveryToken::release_sender`] was called, passes that call on to the duty or the wrapped token.
+    /// A wrapped token gets it only when this token's archives have the message: it does not know of these
+    /// archives, and would acknowledge too early.
     fn pass_on_release(&self) {
         if !self.is_released.load(Ordering::SeqCst) {
             return;
@@ -568,8 +565,8 @@ impl SharedToken {
         }
     }
 
-    /// Notes that one of the `awaited_events` has happened. After the last one, the sender gets its early
-    /// acknowledgement, or the wrapped token is notified.
+    /// Counts down `awaited_events`. At 0, the message is safe: this token acknowledges it to the sender, or
+    /// tells the token that it wraps.
     fn note_awaited_event(&self) {
         // only the call for the last event continues, so that the wrapped token is notified only once
         if self.awaited_events.fetch_sub(1, Ordering::SeqCst) != 1 {

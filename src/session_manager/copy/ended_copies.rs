@@ -42,8 +42,9 @@ impl EndedCopies {
         copy
     }
 
-    /// Returns a guard that delays the deletion of the copies of ended sessions, for the account to which
-    /// `stanza` is addressed. Returns `None` if the account has no such copies, or if `stanza` is no message.
+    /// Finds the ended sessions of the account to which `stanza` is addressed, and returns a guard that keeps
+    /// their copies from being deleted. `None` if the account has no such copies, or if `stanza` is no
+    /// message.
     pub fn hold_for(&self, stanza: &[u8]) -> Option<Transit> {
         if !StanzaClass::of(stanza).is_message() {
             return None;

@@ -12,7 +12,7 @@ use crate::copy::CopiedStanza;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 
-/// Keeps the empty message that replaces a deleted one out of the mailbox if the session ends.
+/// The payload of an emptied message. It keeps the message out of the mailbox if the session ends.
 const NO_STORE: &[u8] = b"<no-store xmlns='urn:xmpp:hints'/>";
 
 /// A session's queued messages whose texts were deleted, by the memory address of their bytes. Usually empty.
@@ -45,8 +45,9 @@ impl ErasedStanzas {
         if self.contains(stanza) { emptied(stanza) } else { stanza.clone() }
     }
 
-    /// Returns a function that empties an outbox item if its text was deleted. An item that got a `<delay/>`
-    /// has new bytes, so it is recognised by its deduplication id and its start tag.
+    /// Returns a function that empties an outbox item if its text was deleted. The function looks the item up
+    /// by memory address. Adding a `<delay/>` changes that address, so it also tries the deduplication id and
+    /// the start tag.
     pub(crate) fn eraser(&self) -> impl Fn(&mut OutboxItem<DeliveryToken>) + use<> {
         let erased = Self(self.0.clone());
         let by_id: HashMap<Option<DedupId>, Bytes> =

@@ -41,7 +41,8 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 /// The link over which this node sends the steps of its sessions to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
 
-/// An unanswered IQ request of a client. The server has counted it, so the client does not send it again.
+/// A client's IQ request that has no answer yet. The client will not resend it after a resumption, because
+/// the server's count includes it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenRequest {
     /// The node that has received the request.
@@ -112,7 +113,7 @@ impl State {
 struct Confirmation {
     mirror: Arc<SessionMirror>,
     link: Weak<BackupLink>,
-    /// How many of the client's stanzas the server can acknowledge once the steps have arrived.
+    /// The server's count that was sent to the backup node. When it has arrived, the client can be told.
     count: u64,
     completes_copy: bool,
 }
@@ -173,8 +174,9 @@ impl SessionMirror {
         self.state.lock().link.as_ref().is_some_and(|link| link.may_have_waiting_step(self.number))
     }
 
-    /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes the copy. If `link` is
-    /// `None`, the server acknowledges the client's stanzas without waiting for a backup node.
+    /// Makes the node at the other end of `link` the backup node, and sends it the local copy. The next
+    /// [`Self::catch_up`] adds the description and the server's count. `None` means that there is no backup
+    /// node, so acknowledgements do not wait for one.
     pub fn fill(&self, link: Option<Arc<BackupLink>>) {
         let has_link = link.is_some();
         {
@@ -213,11 +215,11 @@ impl SessionMirror {
         state.advance(phase);
     }
 
-    /// Sends what is updated only once per batch: the server's count and the session's description.
+    /// Sends the server's count and the session's description to the backup node. Called once per batch.
     ///
-    /// `describe` returns the encoded description, and whether a backup node is allowed to adopt the session.
-    /// A new copy stays incomplete until that is allowed. If the description is too large, `describe` returns
-    /// `None`, and the session has no copy until the description fits again.
+    /// `describe` returns the encoded description, and whether the session may be adopted. A new copy is
+    /// marked as complete only when that is `true`. `describe` returns `None` if the description is too
+    /// large. The session then has no copy until the description fits again.
     pub fn catch_up(self: &Arc<Self>, describe: impl FnOnce() -> Option<(Bytes, bool)>) {
         self.state.lock().is_touched = false;
         // read the server's count first: the description must include the effects of all counted stanzas
@@ -342,8 +344,9 @@ impl SessionMirror {
         }
     }
 
-    /// Lets the sender of a queued message be acknowledged once the backup node has the message. Does nothing
-    /// while the session's copy is incomplete: the sender then waits for the client or the offline store.
+    /// Arranges that the sender of a queued message gets its acknowledgement when the backup node has the
+    /// message. Does nothing if the copy is incomplete. The sender then waits until the receiving client or
+    /// the offline store has the message.
     pub fn report_when_mirrored(&self, message: TokenWatch) {
         let state = self.state.lock();
         let Some(link) = state.link.clone().filter(|_| state.phase.is_complete()) else { return };
@@ -381,11 +384,11 @@ impl SessionMirror {
         }
     }
 
-    /// Notes that the held-back stanzas have a new order. `order` has the former index of each.
+    /// Notes that the held-back stanzas were sorted. `order` lists their old indexes in the new order.
     pub(crate) fn note_reordered(&self, order: &[usize]) {
         let mut state = self.state.lock();
         let held = state.copy.held.clone();
-        // append first, then remove: a copy that gets only some of these steps then lacks no stanza
+        // append all before removing any, so that the copy lacks no stanza if only the first steps arrive
         for (stanza, dedup_id) in order.iter().filter_map(|index| held.get(*index)) {
             self.step(&mut state, SessionStep::Queue(QueuePart::Held, *dedup_id), stanza.clone());
         }
@@ -460,9 +463,9 @@ impl SessionMirror {
         messages.map(queued).collect()
     }
 
-    /// Marks `messages`, which come from [`Self::queued_messages`], as deleted. Their texts are no longer
-    /// sent to other nodes or to a resumed client, but can still be written to the present connection.
-    /// `can_replace` says whether a node understands [`SessionStep::Replace`].
+    /// Marks `messages` as deleted. They must come from [`Self::queued_messages`]. The present connection can
+    /// still get their texts, but other nodes and a resumed client get empty messages. The backup node
+    /// empties them in its copy too, if `can_replace` says that it knows [`SessionStep::Replace`].
     pub fn erase<'a>(
         &self,
         messages: impl Iterator<Item = &'a Bytes>,
@@ -526,9 +529,9 @@ impl SessionMirror {
         }
     }
 
-    /// Adds a `<delay/>` from `domain` to the messages in `items` that have waited a second or more. A
-    /// message that was queued on another node counts as queued at the time `otherwise`. A changed message
-    /// has new bytes, so its memory address no longer identifies it.
+    /// Adds a `<delay/>` from `domain` to the messages in `items` that have waited a second or more. If
+    /// another node has queued a message, this node does not know when, and uses the time `otherwise`. Adding
+    /// a `<delay/>` reallocates the message, so the mirror can no longer find it by its memory address.
     pub fn add_delays(
         &self,
         items: &mut [OutboxItem<DeliveryToken>],
@@ -539,7 +542,8 @@ impl SessionMirror {
         let times: HashMap<DedupId, SystemTime> =
             self.state.lock().queued_at.iter().copied().collect();
         let mut needs_stamp = false;
-        // all messages before one with a `<delay/>` need one too, or a client would sort them after it
+        // If a message has a `<delay/>`, all earlier messages need a `<delay/>` too. A client would otherwise
+        // take them for new, and show them after that message.
         for item in items.iter_mut().rev().filter(|item| item.class.is_message()) {
             let dedup_id = item.token.dedup_id();
             let came = dedup_id.and_then(|id| times.get(&id).copied()).unwrap_or(otherwise);
@@ -583,7 +587,7 @@ impl SessionMirror {
 
     fn step(&self, state: &mut State, step: SessionStep, payload: Bytes) {
         if let Some(link) = &state.link {
-            // filtered, because a message whose text was deleted is sent again when it moves in the queue
+            // filtered: a message that moves in the queue is sent again, and must not bring back deleted text
             link.push(self.number, CopyChange::Step(step), state.erased.filter(&payload));
         }
         state.copy.apply_step(step, payload);

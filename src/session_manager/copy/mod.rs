@@ -42,11 +42,11 @@ pub enum SessionStep {
     Remove(QueuePart, usize),
     /// The stanzas in `QueuePart::Held` move to the end of `QueuePart::Ready`.
     Release,
-    /// Empties `QueuePart::Deferred`, whose stanzas earlier steps have added to another part of the queue.
+    /// Empties `QueuePart::Deferred`. Earlier steps have already added its stanzas to another part.
     ClearDeferred,
     /// The client has received this many stanzas.
     Acknowledge(u32),
-    /// Adds this deduplication id to `SessionCopy::seen`. With `None`, this is the step `KEEP_SEEN` instead.
+    /// Adds this deduplication id to `SessionCopy::seen`. `Seen(None)` encodes another step: see `KEEP_SEEN`.
     Seen(#[serde(with = "encoded_id")] Option<DedupId>),
     /// Forgets the deduplication ids of stanzas that have left the queue, because none can be repeated now.
     ForgetSeen,
@@ -87,7 +87,7 @@ pub struct SessionCopy {
     pub seen: VecDeque<DedupId>,
     /// How many ids `seen` keeps in addition to [`SEEN_MIN`].
     further_seen: u32,
-    /// The client's unanswered IQ requests, each as the number and the payload of its [`SessionStep::Ask`].
+    /// The client's unanswered IQ requests: the stanza's number, and a payload as in [`SessionStep::Ask`].
     pub requests: Vec<(u32, Bytes)>,
 }
 
@@ -183,7 +183,7 @@ impl SessionCopy {
         }
     }
 
-    /// Returns `ready` as the stanzas that await the client's acknowledgement. `token` makes their tokens.
+    /// Builds the window of unacknowledged stanzas from `ready`. Calls `token` to make each stanza's token.
     pub fn window<T>(
         &self,
         token: impl Fn(&Bytes, Option<DedupId>) -> T,
@@ -196,17 +196,17 @@ impl SessionCopy {
         window
     }
 
-    /// Prepares the copy for a session that is created from it. Drops the description and all held-back
-    /// stanzas, which that session gets in other ways. Also drops the requests that the client will send
-    /// again.
+    /// Trims the copy, so that an adopted session can use it as its own local copy. Drops the description and
+    /// the held-back stanzas, which that session gets in other ways. Also drops the requests beyond the
+    /// server's count, because the client will send them again.
     pub fn keep_only_window(&mut self) {
         (self.description, self.held, self.deferred) = Default::default();
         let handled = self.handled;
         self.requests.retain(|(number, _)| handled.wrapping_sub(*number) < u32::MAX / 2);
     }
 
-    /// The payload of a [`SessionStep::KEEP_SEEN`] that makes the copy remember `count` ids. `None` if that
-    /// would change nothing.
+    /// Returns the payload for a [`SessionStep::KEEP_SEEN`], which sets the limit of `seen` to `count` ids,
+    /// or to `SEEN_MIN` if that is more. Returns `None` if the copy has this limit already.
     pub(crate) fn change_of_seen_max(&self, count: usize) -> Option<Bytes> {
         let further = further_seen(count);
         (further != self.further_seen).then(|| Bytes::copy_from_slice(&further.to_be_bytes()))

@@ -41,7 +41,7 @@ impl DedupId {
         Self::from_bits(!self.bits())
     }
 
-    /// Given the id of a request to a room, derives the id of the room's answer if the request is repeated.
+    /// A room answers a repeated request again. Derives the id of that answer from the request's id.
     pub fn answer_to_repetition(self) -> Self {
         Self::from_bits(!self.bits())
     }
@@ -51,20 +51,20 @@ impl DedupId {
         Self::from_bits(self.bits().rotate_left(32))
     }
 
-    /// Derives the id under which a session records that its client has fetched this message from the archive
-    /// of `owner`. The message's own id is not used, because a fetched message must still be delivered.
+    /// Derives an id that means "the client has fetched this message from the archive of `owner`". If the
+    /// session recorded the message's own id instead, it would drop the message when it is delivered.
     pub fn fetched_from(self, owner: &[u8]) -> Self {
         Self::from_bits(salted_hash(owner, self.bits()))
     }
 
-    /// Given the id of a room's step, derives the id of an envelope that the step sends. `index` counts the
-    /// step's envelopes to one node.
+    /// Given the id of a room's step, derives the id of an envelope that the step sends. A step can send
+    /// several envelopes to the same node, and `index` numbers them.
     pub fn of_envelope(self, index: u64) -> Self {
         Self::from_bits(self.bits().wrapping_add(index))
     }
 
-    /// Given the id of a room's envelope, derives the id of a message in it. `index` counts the envelope's
-    /// messages to one session.
+    /// Given the id of a room's envelope, derives the id of a message in it. An envelope can have several
+    /// messages for the same session, and `index` numbers them.
     pub fn of_message_in_envelope(self, index: u64) -> Self {
         Self::from_bits(self.bits() ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
@@ -74,8 +74,8 @@ impl DedupId {
         Self::from_bits(self.bits().wrapping_add(stable_hash(address.as_bytes())) | 1)
     }
 
-    /// Given the id of a pubsub event, derives an id for sending it again after the obsolete event
-    /// `outdated`.
+    /// Derives a new id for a pubsub event that a session must get again, because the obsolete event
+    /// `outdated` has arrived after it.
     pub fn correcting(self, outdated: Self) -> Self {
         Self::from_bits(self.bits() ^ outdated.bits())
     }

@@ -20,22 +20,22 @@ pub use self::room_facts::RoomFact;
 /// session receives per second in a busy chat.
 const DEDUP_IDS_MIN: usize = 512;
 
-/// Ids beyond `DEDUP_IDS_MIN` are remembered for this long. Within this time, nodes resend what a lost node
-/// had not acknowledged, and rooms repeat their steps.
+/// A session remembers more than `DEDUP_IDS_MIN` ids if they are younger than this. When a node is lost, the
+/// repetitions come within this time: nodes resend their unacknowledged envelopes, and rooms repeat steps.
 const RECENT_TIME: Duration = Duration::from_secs(10);
 
-/// Maximum number of ids that are remembered because they are younger than `RECENT_TIME`. This is an
-/// unmeasured default, chosen to cover the steps that 16 very busy rooms repeat after a node is lost.
+/// Limit on the ids that are kept for `RECENT_TIME`. This is an unmeasured default. After a node is lost,
+/// rooms repeat their last steps, and the value is enough for 16 very busy rooms.
 const RECENT_IDS_MAX: usize = 8_192;
 
-/// A session's copy remembers at least this many deduplication ids of stanzas that have left the queue. Their
-/// senders might not know of the delivery yet, and send them again. This is an unmeasured default.
+/// When a stanza leaves the queue, the session's copy keeps its deduplication id, because the sender might
+/// not know of the delivery yet, and send it again. The copy keeps at least this many ids. This is an
+/// unmeasured default.
 pub(crate) const SEEN_MIN: usize = 256;
 
 /// Deduplication ids expire in groups of this size, so that the clock need not be read for each message.
 pub(crate) const GROUP_SIZE: usize = 64;
 
-/// Number of hexadecimal digits in a UUID.
 const UUID_DIGITS: usize = 32;
 
 /// Whether a client's `id` is long enough to be unique. Simple clients reuse ids such as `1`.
@@ -43,8 +43,9 @@ pub fn is_uuid(id: &str) -> bool {
     id.bytes().filter(u8::is_ascii_hexdigit).count() >= UUID_DIGITS
 }
 
-/// While a round of catching up might follow, sessions remember additional ids, to tell which messages they
-/// have missed. This is the total for a node. An id takes about 25 bytes. This is an unmeasured default.
+/// In a round of catching up, a session's ids show which messages it has missed. So while a round is
+/// expected, sessions remember extra ids: this many per node, at about 25 bytes each. This is an unmeasured
+/// default.
 const EXTRA_IDS_MAX: usize = 4 << 20;
 
 /// How many more deduplication ids each session remembers for catching up: a share of `EXTRA_IDS_MAX`, or 0.
@@ -86,8 +87,8 @@ impl DedupWindow {
         self.insert_behind(dedup_id, || 0)
     }
 
-    /// Like [`Self::insert`]. `backlog` counts the stanzas that the client has not acknowledged. Their
-    /// ids are kept, because their senders may send them again at any time.
+    /// Like [`Self::insert`], but makes the window larger by `backlog`, the number of stanzas that the client
+    /// has not acknowledged. Their ids must stay, because their senders may send them again at any time.
     pub fn insert_behind(&mut self, dedup_id: DedupId, backlog: impl FnOnce() -> usize) -> bool {
         if self.contains(dedup_id) {
             return false;
@@ -106,8 +107,9 @@ impl DedupWindow {
         self.extra.as_ref().map_or(0, |extra| extra.0.load(Ordering::Relaxed))
     }
 
-    /// Returns how many deduplication ids the session's copy must remember: those within `RECENT_TIME`, or
-    /// more if the session might have to catch up. `None` if the number has not changed since the last call.
+    /// Returns how many deduplication ids the session's copy must remember, or `None` if that has not changed
+    /// since the last call. The copy needs the ids of the last `RECENT_TIME`, and more while a round of
+    /// catching up is expected.
     pub(crate) fn changed_need(&mut self) -> Option<usize> {
         let extra = self.extra_count();
         let for_round = if extra > 0 { DEDUP_IDS_MIN + extra } else { 0 };
@@ -158,8 +160,8 @@ impl DedupWindow {
             .is_some_and(|id| self.lookup.find(id.bits(), |known| *known == id).is_some())
     }
 
-    /// Whether the id of a message of this age might have been dropped to make room for later ids, either
-    /// here or in the copy from which the session was created.
+    /// Whether the window might have forgotten a message that arrived `age` ago, to make room for later ones.
+    /// Allows for a session that was created from a copy, which remembers fewer ids.
     pub fn may_have_forgotten(&self, age: Duration) -> bool {
         self.in_order.len() >= if age > RECENT_TIME { SEEN_MIN } else { RECENT_IDS_MAX }
     }

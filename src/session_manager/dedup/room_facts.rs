@@ -1,8 +1,8 @@
 //! What a session remembers about its rooms, and how that is encoded.
 //!
-//! The facts must follow the stream to other nodes, and the protocol between nodes has no field for
-//! them. So each fact is encoded as a deduplication id, and is kept and forgotten like one. An id
-//! can be decoded only with the name of its room, because it contains a hash of that name.
+//! When a stream moves to another node, these facts must move with it. The protocol between nodes has no
+//! field for them, but it carries deduplication ids. So each fact is encoded as such an id, and is kept and
+//! forgotten like one. The id contains a hash of the room's name, so decoding it needs that name.
 
 use super::{DedupId, DedupWindow, salted_hash};
 

@@ -30,8 +30,8 @@ pub enum MessageKind {
     Application,
     /// A subject without other content.
     Subject,
-    /// What clients exchange by themselves: chat states, receipts, markers, keys, events, and unknown
-    /// elements that do not ask to be stored.
+    /// A message that software sends without a person's action: a chat state, receipt, marker, key exchange
+    /// or event. Also unknown content without the hint `<store/>`.
     Automatic,
 }
 
@@ -83,7 +83,7 @@ impl Description {
             .unwrap_or(Part::Unknown.into())
     }
 
-    /// The description of a message with these children.
+    /// Describes a message, given its child elements.
     pub fn of_children(children: impl IntoIterator<Item = impl Inspect>) -> Self {
         let parts = children.into_iter().map(|child| bits(&[Part::of(&child)]));
         Self { parts: parts.fold(0, |all, part| all | part) }
@@ -129,8 +129,9 @@ impl Description {
             && !matches!(self.kind(), MessageKind::Amendment | MessageKind::Automatic)
     }
 
-    /// Whether a person [sees a new message or call](Self::is_news), or would see the message's fallback body
-    /// as one in a client that does not understand the other elements.
+    /// Whether some clients show the message as a new message or call. Unlike `is_news`, this
+    /// includes a reaction or the like with a fallback body, which a client shows if it does not know the
+    /// other elements.
     pub fn has_content(self) -> bool {
         self.has(Part::CallOffer) || self.has_content_besides_call()
     }

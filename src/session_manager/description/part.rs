@@ -102,7 +102,7 @@ pub enum Part {
     Event,
     /// A `<delay/>`, which says when the message was first sent (XEP-0203).
     Delay,
-    /// An id of this message, of its author or of another message.
+    /// An element that only carries an id, such as `<stanza-id/>`, `<occupant-id/>` or `<reply/>`.
     Label,
     /// Information about the message's other content, such as a fallback indication or a nickname.
     Annotation,
@@ -111,7 +111,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// The meaning of a child of a message.
+    /// Classifies a child element of a message.
     pub fn of(element: &impl Inspect) -> Self {
         let has = |name: &str| element.elements().any(|child| child.name() == name);
         match (element.ns(), element.name()) {
@@ -218,8 +218,8 @@ impl Part {
         if is_rtp == Some(false) { Self::FileOffer } else { Self::CallOffer }
     }
 
-    /// Whether the element shows a person nothing except the texts in it, and it stays valid if the content
-    /// of its message is replaced.
+    /// Whether the element is mere structure. A person sees only the texts in such an element, if it has any.
+    /// It also stays valid if the message's content is replaced, unlike a fallback indication, for example.
     pub fn is_structure(self) -> bool {
         !matches!(
             self,
@@ -238,7 +238,8 @@ impl Part {
     }
 }
 
-/// Whether `parent` has a `<description/>` of RTP. `None` if no `<description/>` names an application.
+/// Whether the Jingle element `parent` offers audio or video (RTP). The namespace of a `<description/>` says
+/// what is offered. Returns `None` if no `<description/>` has a namespace of its own.
 fn is_rtp(parent: &impl Inspect) -> Option<bool> {
     let descriptions = parent.elements().filter(|child| child.name() == "description");
     descriptions.filter(|one| one.ns() != parent.ns()).map(|one| one.ns() == RTP).max()

@@ -1,4 +1,4 @@
-//! The texts and links of a message: those that clients normally show, and all that any client might show.
+//! Extracts texts and links from a message: either what clients normally show, or all that a client might.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -18,7 +18,7 @@ const XHTML: &str = "http://www.w3.org/1999/xhtml";
 /// The prefix of an Off-the-Record (OTR) message, whose body is cipher text.
 const OTR: &str = "?OTR";
 
-/// The attributes that make an element a link, or load something.
+/// Attributes whose value is a URL that a client links to or loads.
 const LINK_ATTRIBUTES: [&str; 2] = ["href", "src"];
 
 /// The attributes besides `LINK_ATTRIBUTES` whose values clients show or open.
@@ -49,8 +49,8 @@ fn without_quote<'a>(text: Cow<'a, str>, quote: Option<&Range<usize>>) -> Cow<'a
     own.map(|(_, character)| character).collect()
 }
 
-/// For a reply, returns the range of characters in its body that quote the original message. Callers leave
-/// the quote out, because the original might have been removed since.
+/// A reply can quote the original message in its body. Returns the range of that quote, in characters.
+/// Callers leave the quote out, because the original might have been deleted since.
 fn quote_of_reply(children: &[impl Inspect]) -> Option<Range<usize>> {
     let fallback = children.iter().find(|child| {
         child.is("fallback", FALLBACK) && child.attribute("for").as_deref() == Some(REPLY)
@@ -113,8 +113,9 @@ pub fn is_text_attribute(name: &str) -> bool {
     LINK_ATTRIBUTES.contains(&name) || TEXT_ATTRIBUTES.contains(&name)
 }
 
-/// Returns the attribute values of `element` that a client might show. `part` classifies the message's child
-/// that contains `element`. In files and unknown content, a link can be in almost any attribute.
+/// Returns the attribute values of `element` that a client might show. `element` is or is within a child of a
+/// message, and `part` is the kind of that child. In a file or in unknown content, almost any attribute can
+/// have a link, so values that look like URLs count too.
 fn shown_attributes(element: &Element, part: Part) -> impl Iterator<Item = &str> {
     let is_shown = move |(name, value): &(&str, &str)| {
         is_text_attribute(name)
