@@ -1,10 +1,10 @@
 //! Drains this node: new clients are sent to other nodes. Connected clients stay until a deadline, if there
-//! is one, and are then asked to reconnect, a few at a time. Once no client is connected, the drain does not
-//! wait for the deadline. Resumable sessions are handed over to other nodes, where their clients resume them.
-//! New clients are also sent to other nodes if this one takes long to join the cluster.
+//! is one, and are then asked to reconnect, a few at a time. Resumable sessions are handed over to other
+//! nodes, where their clients resume them. If all clients leave before the deadline, the handovers begin
+//! early. A node that takes long to join the cluster also sends new clients to other nodes.
 //!
-//! Gajim and Smack do not follow a redirection, and forget their session at any stream error. So a
-//! client that comes to resume its stream is not redirected.
+//! A client that comes to resume its stream is not redirected. A redirection is a stream error, and Gajim and
+//! Smack forget their session at any stream error. They do not follow the redirection either.
 //!
 //! A node "serves" if it has joined the cluster and is neither draining nor stopping. If no other
 //! node serves, a draining node keeps its sessions and accepts new clients. So the service
@@ -118,8 +118,8 @@ enum HandoverOutcome {
 }
 
 impl HandoverOutcome {
-    /// Classifies a handover attempt. `mark` is the session's `whole_queue_mark` from before the attempt. If
-    /// it is `None` or has changed, the session's queue was incomplete at some time during the attempt.
+    /// Classifies a handover attempt. A failed attempt was too early if the session lacked part of its queue
+    /// meanwhile. To detect that, `mark` is read from `whole_queue_mark` before the attempt.
     fn of(session: &BoundSession, mark: Option<u16>, is_taken: bool) -> Self {
         if is_taken {
             Self::Taken
@@ -147,8 +147,8 @@ impl Departure<'_> {
         self.drain.hand_over_each(sessions, |_, _| {}).await;
     }
 
-    /// Keeps the remaining resumable sessions from ending with this node, so that they are adopted
-    /// as after a kill.
+    /// Tells this node not to end its remaining resumable sessions when it stops. Their backup nodes then
+    /// adopt them, as if this node had been killed.
     pub fn leave_rest_to_backups(&self) {
         self.drain.state.lock().leaves_sessions = true;
     }
@@ -346,7 +346,6 @@ impl NodeDrain {
         leaves_sessions && backup.is_some_and(|backup| backup.state != NodeState::Leaving)
     }
 
-    /// Tries to hand over each of `sessions`, and passes each outcome to `report`.
     async fn hand_over_each(
         &self,
         mut sessions: impl Iterator<Item = Arc<BoundSession>>,
@@ -478,7 +477,8 @@ impl NodeDrain {
         loop {
             let next = Instant::now() + REFRESH_INTERVAL;
             let grace_end = self.state.lock().since.map(|since| since + GRACE);
-            // after the deadline, the loop continues, to move clients that connect later
+            // Wake up early for the deadline and for the end of `GRACE`, until the result has been sent. The
+            // loop goes on after that, to move clients that connect later.
             let due = [deadline, grace_end.filter(|end| Instant::now() < *end)];
             let due = due.into_iter().flatten().filter(|_| deadline.is_some() && done.is_some());
             sleep_until(due.fold(next, Instant::min)).await;
@@ -510,8 +510,8 @@ impl NodeDrain {
     async fn move_all(&self, deadline: Instant) -> DrainOutcome {
         let last_call =
             self.state.lock().since.map_or(deadline, |since| deadline.max(since + GRACE));
-        // a connected client that has resumed here after `last_call` is not asked to reconnect again, because
-        // it would only come back; it stays until this node stops
+        // If a client has resumed here after `last_call` and is still connected, let it stay until this node
+        // stops. If it were asked to reconnect, it would only come back.
         let is_due = |session: &BoundSession| {
             session.age() >= last_call.elapsed()
                 || session.row().flags & (CONTINUED | DISCONNECTED) != CONTINUED
@@ -565,7 +565,6 @@ impl NodeDrain {
         }
     }
 
-    /// Asks all nodes that serve clients for the addresses at which clients reach them.
     async fn refresh_endpoints(&self) {
         let members = self.cluster.members();
         let serving = members.others().filter(|member| member.state == NodeState::Serving);

@@ -294,7 +294,8 @@ impl ValueNumbers {
         }
     }
 
-    /// Tells readers the new position of each domain's value in the `ValueList`. Returns those in use.
+    /// Makes new values visible to readers. `general` and the numbers in `numbered` are positions in the
+    /// `ValueList`. Returns all positions that are now in use.
     fn publish(&self, general: u32, mut numbered: Vec<(&str, u32)>) -> BTreeSet<u32> {
         let current =
             BTreeSet::from_iter(numbered.iter().map(|(_, number)| *number).chain([general]));

@@ -36,7 +36,7 @@ pub enum RecoveryItem {
         /// The delivery token for the next attempt to deliver the message.
         token: DeliveryToken,
     },
-    /// A message in a session's queue whose token was dropped after its sender had got an acknowledgement.
+    /// A message whose token was dropped in a session's queue. Its sender already has an acknowledgement.
     Unwritten(Bytes, Option<DedupId>),
     /// A request whose handling was abandoned. It is not handled again, because that may not be
     /// safe. Instead, its sender gets an error.
@@ -93,8 +93,8 @@ impl QueueDuty {
         Self { recovery, stanza, dedup_id: DedupId::random(), tries: 0, submission: None }
     }
 
-    /// Wraps this guard in a token for a message that an application has submitted. The token tells
-    /// `submission` when the message is safe, and so does each new token if the message is routed again.
+    /// Turns this guard into the delivery token of a message that an application has submitted. The token
+    /// tells `submission` when the message is safe. If the message is routed again, so does the new token.
     pub fn submitted(
         mut self,
         submission: &Arc<Submission>,

@@ -20,8 +20,8 @@ use crate::archive_ids::AwaitedArchiveIds;
 use crate::dedup::DedupId;
 use crate::delivery_token::Transit;
 
-/// Maximum time that a login, a room or a command waits for its webhook event to be stored. It is longer than
-/// the cluster needs to replace a silent node.
+/// Maximum time that a login, a room or a command waits for its webhook event to be stored. The cluster needs
+/// less time than this to replace a silent node, so the wait can outlast such a fault.
 pub const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// The error if an event is refused because too many events are waiting to be stored.
@@ -67,8 +67,8 @@ pub enum EventKind {
     DeviceWake,
 }
 
-/// An event for webhooks. After a fault, a node might report an event a second time, with the same
-/// deduplication id, incarnation or bind stamp.
+/// An event for webhooks. After a fault, a node might report an event twice. Both reports then have the same
+/// deduplication id (for a message), creation time (for an account) or bind stamp (for a session).
 #[derive(Debug, Clone, Copy)]
 pub enum ServerEvent<'a> {
     /// A message has entered the cluster at this node.
@@ -92,8 +92,8 @@ pub enum ServerEvent<'a> {
     AccountRemoved(&'a BareJid, u64),
     /// A client has bound a resource, with this bind stamp.
     SessionStarted(&'a FullJid, u64),
-    /// The session with this bind stamp has ended, and no later one has its address. The sessions of
-    /// a lost node are not reported.
+    /// A session has ended. The number is its bind stamp. Not reported if a later session has taken over the
+    /// address, or if the session's node was lost.
     SessionEnded(&'a FullJid, u64),
     /// A user has reported abuse.
     ReportMade {
@@ -108,7 +108,7 @@ pub enum ServerEvent<'a> {
         /// What the user has written.
         text: &'a str,
     },
-    /// The operator's own app must be woken on a device.
+    /// Asks the operator's webhook to wake the operator's own app on a user's device.
     DeviceWake {
         /// Its account.
         account: &'a BareJid,
@@ -135,8 +135,8 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// Whether any webhook that gets the events of `account` wants `event`.
     fn wants(&self, event: ServerEvent<'_>, account: &str) -> bool;
 
-    /// Whether the queue for events of this `kind` is full. The caller then refuses messages that cause them,
-    /// which leaves room for the events of messages that are already under way.
+    /// Whether the queue for events of this `kind` is full. The caller then refuses new messages that would
+    /// cause such events. The queue still has room for the events of messages that are already under way.
     fn is_full(&self, kind: EventKind, account: &str) -> bool;
 
     /// Keeps `guard` until the events of `account` that this node has reported are stored, for
@@ -153,7 +153,7 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     /// The number of events that are not stored yet, and exist only in this node's memory.
     fn waiting_count(&self) -> usize;
 
-    /// The number of unstored events in those queues whose writes to the store have failed or are overdue.
+    /// The number of events that are stuck in memory, because storing their queue has failed or is overdue.
     fn late_count(&self) -> usize;
 }
 
@@ -279,7 +279,7 @@ impl ServerEvents {
         self.listener.get().map_or(0, |listener| listener.waiting_count())
     }
 
-    /// The number of unstored events in those queues whose writes to the store have failed or are overdue.
+    /// The number of events that are stuck in memory, because storing their queue has failed or is overdue.
     pub fn late_count(&self) -> usize {
         self.listener.get().map_or(0, |listener| listener.late_count())
     }

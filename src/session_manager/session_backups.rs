@@ -7,20 +7,19 @@
 //!
 //! A backup node that falls silent might adopt its copies. A stream then has two sessions that cannot reach
 //! each other ([`Fork`](crate::stream_life::Fork)). The silent node refuses a client that has received more
-//! stanzas than the copy has. So before this node acknowledges anything more, it sends the client a ping that
-//! no copy has, the marker. A client without the marker can still resume on either side. This node resumes
-//! such a client only if both sides agree on both counts, that is, if the client has sent and received
-//! nothing that the other side might lack.
+//! stanzas than the copy has. This node makes use of that: before it acknowledges anything more, it sends the
+//! client the marker, a ping that no copy has. Until the client has the marker, it can resume on either side.
+//! So this node resumes it only if it has sent and received nothing that the other side might lack.
 //!
 //! Limits:
 //! - A client waits at most 4 s for a backup node that does not answer but is not lost yet.
 //! - If both nodes of a session are lost, only stored messages are left. A chat message goes to the mailbox
 //!   after its client has not acknowledged it for three seconds; until then it is only in the archive
 //!   (`router/offline/copies`).
-//! - The copy does not record the server's count at the start of a fork. If this node is lost too before its
-//!   client has the marker, the adopted session refuses the client. That requires the adopting node to have
-//!   lost the first silent node too, at most 15 minutes earlier. Otherwise the adopted session might tell the
-//!   client a higher count than the first silent node would tell it afterwards.
+//! - The copy does not record the server's count at the start of a fork. So if this node is lost too, the
+//!   adopting node refuses a client that lacks the marker. But it does so only if it has itself lost the
+//!   silent backup node within the last 15 minutes. If it has not, it resumes the client, and might tell it a
+//!   higher count than the silent node would tell it afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,8 +53,8 @@ use crate::session_description::SessionDescription;
 use crate::sessions::SessionRegistry;
 use crate::stream_life::StreamEvent;
 
-/// A backup node sends this notice to a node whose session copies it has lost. The value is the epoch (the
-/// serial number) of the link over which those copies came.
+/// Tells a node that its backup node has lost the copies of its sessions. The value identifies the link over
+/// which those copies came: it is the link's epoch (serial number).
 const COPIES_LOST: Service<u64, ()> =
     Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -71,11 +70,11 @@ pub struct SessionBackups {
     header: Bytes,
     /// At most one working link for each node. A failed link stays here until its sessions have other links.
     ///
-    /// A link keeps delivery tokens and guards until the backup node has their stanzas. It sets no limit on
-    /// them, because dropping one would acknowledge a stanza that no copy has. The senders are limited
-    /// instead: another node keeps its unacknowledged envelopes in a limited queue, and this node throttles
-    /// its streams while the backup node answers no barrier. A failed link is closed after one barrier (at
-    /// most 30 s) and one [`Self::refill`].
+    /// A link keeps each delivery token or guard until the backup node has its stanza. The link cannot limit
+    /// their number: dropping one would acknowledge a stanza that no copy has. Instead, the senders are
+    /// limited. Another node has a limited queue of unacknowledged envelopes. This node throttles its own
+    /// streams while the backup node does not answer barriers. A failed link keeps its tokens only for one
+    /// barrier (at most 30 s) and one [`Self::refill`].
     links: RwLock<Vec<Arc<BackupLink>>>,
     last_epoch: AtomicU64,
     /// Held by the task that looks for sessions without a backup node.
@@ -84,7 +83,7 @@ pub struct SessionBackups {
     pub copies: MirrorCopies<SessionCopy>,
 }
 
-/// Signals that the backup node has processed a batch. If the delivery fails, it is dropped without a signal.
+/// Tells the link's task that the backup node has processed a batch. Just dropped if the delivery fails.
 #[derive(Debug)]
 struct BatchObserver(oneshot::Sender<()>);
 
@@ -140,8 +139,8 @@ impl SessionBackups {
         }
     }
 
-    /// Checks that the backup node still answers, and replaces it if not. Call this before a handover: a
-    /// successor on another node would not know that this backup node is silent and might adopt the session.
+    /// Checks that the backup node still answers, and replaces it if not. Call this before a handover. A
+    /// silent backup node might adopt the session, and a successor on another node would not know that.
     pub async fn check_backup(self: &Arc<Self>, session: &BoundSession) {
         let Some(mirror) = session.mirror() else { return };
         mirror.wait_for_answer().await;
@@ -280,43 +279,45 @@ impl SessionBackups {
                 });
             }
         }
-        // the link has failed: give its sessions new links, but only after its node has answered or is lost
+        // The link has failed. Wait until its node answers or is lost, so that `refill` can tell whether the
+        // node is silent. Then give the sessions new links.
         self.cluster.barrier_with(link.to()).await;
         Arc::clone(&self).refill().await;
         self.close_link(&link);
     }
 
-    /// Closes a failed link. The delivery tokens and guards that waited for its backup node move to the other
-    /// links, and wait there for the new copies. If there is no other link, they end at once.
+    /// Closes a failed link. It may still hold delivery tokens and guards, whose stanzas need a copy. They
+    /// move to the other links, and wait there for the new copies. Without another link, they end at once.
     fn close_link(&self, link: &Arc<BackupLink>) {
         let mut links = self.links.write();
         links.retain(|other| !Arc::ptr_eq(other, link));
         let held: Held = Arc::new(link.close());
         links.iter().for_each(|other| other.postpone(&held));
-        // unlock first: dropping `held` can end tokens, which runs the code that waits for them
+        // unlock before `held` is dropped: that can end tokens, and so run the code that waits for them
         drop(links);
     }
 
-    /// Begins a fork and queues its marker, if the session's backup node has fallen silent. Call this before
-    /// a new copy begins, because that copy allows further acknowledgements.
+    /// If the session's backup node has fallen silent, records a fork and queues the marker for the client.
+    /// Call this before a new copy begins, because the session can then acknowledge stanzas again.
     fn fork_if_silent(&self, session: &BoundSession) {
         let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else { return };
         let former = mirror.last_backup_node();
         let members = self.cluster.members();
         if let Some(former) = former.filter(|former| members.is_silent(*former)) {
-            // If the stream already has a fork, remember the node that caused it, not `former`: `former`
-            // might have fallen silent before it got a copy, and then has nothing to adopt.
+            // Remember which node might adopt the session. If an earlier backup node is still silent and has
+            // caused a fork, keep that node: `former` might have fallen silent before it got a copy.
             if session.stream.facts(|facts| facts.fork).flatten().is_none()
                 || mirror.silent_backup_node().is_none_or(|first| !members.is_silent(first))
             {
                 mirror.note_silent_backup(former);
             }
-            // an error only means that the session is ending
+            // queue the marker; this fails only if the session is ending
             let _ = session.write_missed(ping(session, MARKER_ID), None);
             let (acknowledged, queued) =
                 mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
             let (marker, is_asleep) = (acknowledged.wrapping_add(queued), session.is_asleep());
-            // note the server's count only for a new fork; an unresolved one keeps its earlier, lower count
+            // Record the server's count at the start of the fork. If the client can still resume at the
+            // silent node of an earlier fork, keep the lower count of that fork.
             if session.stream.facts(|facts| facts.open_fork(acknowledged)).flatten().is_none() {
                 mirror.client_tokens.note_fork();
             }

@@ -21,7 +21,7 @@ use crate::offline::{OfflineStore, message_key};
 use crate::recovery::RecoveryItem;
 use crate::session_ref::SessionRef;
 
-/// Asks an account's home node to store in the mailbox messages that a client has not acknowledged.
+/// Asks an account's home node to put messages into the mailbox, because a client has not acknowledged them.
 pub const STORE_COPIES: Service<OfflineCopyRequest, OfflineCopyAnswer> =
     Service::new(19, "offline copies", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
@@ -32,8 +32,8 @@ pub const STORE_COPIES: Service<OfflineCopyRequest, OfflineCopyAnswer> =
 #[derive(Debug, Default)]
 pub struct OfflineCopies(DashMap<DedupId, Vec<Weak<OfflineCopy>>>);
 
-/// Tracks the mailbox row that protects a message which a client has not acknowledged yet. Holds the
-/// message's delivery token until the row is on disk.
+/// A message is copied to the mailbox if its client has not acknowledged it. This value tracks that copy, and
+/// holds the message's delivery token until the copy is on disk.
 #[derive(Debug)]
 pub struct OfflineCopy {
     offline: Weak<OfflineStore>,
@@ -53,8 +53,8 @@ struct State {
     stage: CopyStage,
     /// The time in the key of the mailbox row, in microseconds since 1970. 0 if this node does not know it.
     time: u64,
-    /// The times in the keys of other mailbox rows of this message, which can exist after a split. All rows
-    /// stay until the client acknowledges the message, because any one of them might be gone already.
+    /// After a split, the message can have several rows. These are the times in the keys of the others. None
+    /// is removed before the client acknowledges the message, because it might be the only row that is left.
     other_times: Vec<u64>,
     token: Option<DeliveryToken>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
@@ -110,8 +110,8 @@ impl OfflineCopies {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }
 
-    /// If the message `dedup_id` is on its way to `client`, notes that the mailbox has it under this `time`,
-    /// so that the row is removed when the client acknowledges the message. Otherwise returns `false`.
+    /// Call this when the mailbox has the message `dedup_id` under `time`. Returns whether that message is
+    /// already on its way to `client`. If so, the client's acknowledgement will remove that row.
     pub fn attach(&self, client: &FullJid, dedup_id: DedupId, time: u64) -> bool {
         let copies: Vec<Arc<OfflineCopy>> = match self.0.get(&dedup_id) {
             Some(copies) => copies.iter().filter_map(Weak::upgrade).collect(),
@@ -149,8 +149,8 @@ impl OfflineCopy {
         Self { offline, account, resource, dedup_id, was_stored: false, state }
     }
 
-    /// Creates an `OfflineCopy` for a message that was read from the offline store. The existing
-    /// row serves as the copy, and stays until the client acknowledges the message.
+    /// Begins to track a message that was read from the mailbox. Nothing needs to be stored: the message's
+    /// row stays there until the client acknowledges the message.
     pub(crate) fn from_offline_store(
         offline: &Weak<OfflineStore>,
         client: &FullJid,
@@ -172,7 +172,7 @@ impl OfflineCopy {
         self.state.lock().stage == CopyStage::Requested
     }
 
-    /// Whether it is unknown if the mailbox has the message, or under which time.
+    /// Whether this node is unsure that the mailbox has the message, or does not know the time in its key.
     pub fn is_unknown(&self) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown || state.time == 0
@@ -211,16 +211,16 @@ impl OfflineCopy {
         self.state.lock().stage = stage;
     }
 
-    /// Calls `check` on the message's delivery token, but only if it is unknown whether the mailbox has the
-    /// message. Returns `false` otherwise, or if the token is gone. Callers decide by the result whether to
-    /// store the message again, which is useless if the first attempt had a clear outcome.
+    /// At `CopyStage::Unknown`, returns the result of `check` for the message's delivery token, if the token
+    /// is still here. Otherwise returns `false`. Callers use the result to decide whether to store the
+    /// message again, which helps only if the outcome of the first attempt is unknown.
     pub(crate) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.state.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// If it is unknown whether the mailbox has the message, acknowledges the message to its sender, which
-    /// then need not wait for the receiving client. The message can be lost if this node fails.
+    /// Acknowledges the message early, so that its sender need not wait for the receiving client. The message
+    /// can then be lost if this node fails. Has an effect only at `CopyStage::Unknown`.
     pub(crate) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -255,8 +255,8 @@ impl OfflineCopy {
         state.token.take().unwrap_or_default()
     }
 
-    /// Removes the message from the mailbox, even if it is still being stored: the client has acknowledged
-    /// it.
+    /// The client has acknowledged the message: removes it from the mailbox, even if it is still being
+    /// stored.
     pub(crate) fn note_acknowledged(&self) {
         let time = {
             let mut state = self.state.lock();

@@ -227,8 +227,9 @@ impl OfflineStore {
         });
     }
 
-    /// Returns the nodes that might have delivered messages of this mailbox without having reported it yet:
-    /// those with a session of the account, or that were sent messages. Omits this node and the requester.
+    /// Returns the nodes that might have delivered messages of this mailbox, but not reported that yet. A
+    /// node counts if it has a session of the account, or if messages were handed out to it. This node and
+    /// the requesting node do not count.
     pub fn nodes_with_readers(&self, request: &OfflinePageRequest) -> BTreeSet<NodeId> {
         let entries = self.cluster.tables().sessions.find(&request.account);
         let holders = self.handed_out.holders(&request.account);

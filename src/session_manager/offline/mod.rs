@@ -58,16 +58,16 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured default.
 ///
-/// A wrong clock must not disturb the order of the messages. So `time_for` places a message last if its
-/// sending time is more than this far in the future, or this far before the latest stored message.
+/// A wrong clock must not disturb the order of the messages. So `time_for` distrusts a sending time that is
+/// more than this far in the future, or this far before the latest stored message. That message goes last.
 ///
 /// Smaller clock errors go unnoticed. They can swap two messages from one sender, but only if
 /// different nodes set the two sending times.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// The times that `next_sent_time` returns normally only increase. But if the last one is more than this many
-/// microseconds in the future, the clock has been set back. Home nodes would ignore such times, so
-/// `next_sent_time` restarts from the present.
+/// If the last result of `next_sent_time` lies more than this many microseconds in the future, the clock has
+/// been set back. Home nodes would ignore such times. So the function starts again from the present, although
+/// its results otherwise only increase.
 const SENT_AHEAD_MAX: u64 = 1_000_000;
 
 /// A resent message is ordered by its first sending time only if that is less than this many microseconds
@@ -115,7 +115,7 @@ pub struct OfflineStore {
     pub(super) handed_out: HandedOutMessages<SessionRef>,
     /// Keys of delivered messages that are being removed. Used at the home node.
     pub(super) removing: DashSet<Vec<u8>>,
-    /// Delays deliveries until this node has the mailbox rows of the other nodes. Used at the home node.
+    /// At the home node, delays deliveries until the messages that other nodes have stored are here too.
     pub(super) sync_wait: SyncWait,
     /// Tracks the offline copies of messages that were written to clients of this node but are not
     /// acknowledged yet.
@@ -143,13 +143,13 @@ pub struct OfflineMessage {
     pub quota_owner: QuotaOwner,
     /// The message's deduplication id. Without one, the offline store chooses a new one.
     pub dedup_id: Option<DedupId>,
-    /// When the message was first sent to the home node, in microseconds since 1970. If it is 0,
-    /// the current time is used.
+    /// The sending time: when a node first sent the message to the home node, in microseconds since 1970. The
+    /// mailbox is ordered by it. 0 means unknown, and the current time is used.
     pub time: u64,
     /// Whether another home node may have stored the message already.
     pub is_repeated: bool,
-    /// The message's time in the archive, in microseconds since 1970. Set only if the message comes back from
-    /// a session's queue. It is then ordered by this time, however old it is.
+    /// Usually `None`. For a message that a session has queued but not delivered, its time in the archive, in
+    /// microseconds since 1970. The mailbox orders the message by this time, however old it is.
     pub archived_at: Option<u64>,
 }
 
@@ -163,7 +163,6 @@ pub struct OfflineStoreResult {
     pub failed: Option<ChangeError>,
 }
 
-/// Messages that are stored in one transaction.
 #[derive(Debug, Default)]
 struct OfflineBatch {
     entries: Vec<Entry>,
@@ -258,12 +257,11 @@ impl OfflineStore {
                 self.batch(account, rest, &waiting, &mut usage);
             if !entries.is_empty() {
                 if let Some(holder) = holder {
-                    // reserve the messages before storing them, because another session might fetch them at
-                    // once
+                    // reserve first: another session can fetch the messages as soon as they are stored
                     self.handed_out.assign(account.as_str(), keys.iter().cloned(), holder);
                 }
                 if let Err(error) = self.mailboxes.put(account.as_str(), &entries).await {
-                    // undo `assign`, because no later removal of these rows will delete its records
+                    // cancel the reservations, because no removal of a row will end them later
                     keys.iter().for_each(|key| self.handed_out.forget(account.as_str(), key));
                     // it is unknown how much was stored, so the next call counts the usage again
                     result.failed = Some(error);
@@ -330,9 +328,9 @@ impl OfflineStore {
         batch
     }
 
-    /// Chooses the time in the key of a message that comes back from a session's queue: its archive time. If
-    /// the mailbox has or had that key, the next unused time is taken, because the tombstone of a removed row
-    /// would win against the new row.
+    /// Chooses the time in the key of a message that a session has queued but not delivered. That is normally
+    /// its archive time. But a key cannot be used twice, because the tombstone of a removed row would win
+    /// against the new row. So if the mailbox has or had that key, the next unused time is taken.
     fn former_place(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         (message.archived_at?..u64::MAX).find(|time| {
             let key = message_key(account, *time, message.dedup_id);
@@ -340,12 +338,12 @@ impl OfflineStore {
         })
     }
 
-    /// Registers an offline copy of a message that is being written to `client`, so that the mailbox does not
-    /// send the message to `client` again. The returned value holds `token` until the copy is on disk.
+    /// Starts to track an offline copy of a message that is being written to `client`, so that the mailbox
+    /// does not send the message to `client` again. The result holds `token` until the copy is on disk.
     ///
-    /// This function stores nothing: the caller asks the home node to store the copy, with `time` as the
-    /// sending time. But if another node might have stored a copy already, the caller passes 0 as `time`, and
-    /// calls [`OfflineCopy::note_failed`] with `CopyStage::Unknown` instead.
+    /// Stores nothing. Usually the caller then asks the home node to store the copy, with the sending time
+    /// `time`. To track a copy that another node might have stored, pass 0 as `time`, and then call
+    /// [`OfflineCopy::note_failed`] with `CopyStage::Unknown`.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -365,7 +363,7 @@ impl OfflineStore {
         DeliveryToken::new(Duty::OfflineCopy(copy))
     }
 
-    /// Tells the account's sleeping sessions to drop the messages that the mailbox has refused or deleted.
+    /// Tells the account's sleeping sessions to drop these messages. The mailbox has refused or deleted them.
     pub fn withdraw(&self, account: &str, dedup_ids: Vec<EncodedId>) {
         for entry in self.cluster.tables().sessions.find(account) {
             if entry.row.flags & RESUMABLE != 0 && !dedup_ids.is_empty() {
@@ -374,7 +372,6 @@ impl OfflineStore {
         }
     }
 
-    /// Removes messages from the mailbox, and from the queues of sleeping sessions.
     async fn delete(&self, account: &BareJid, keys: &[Vec<u8>]) -> Result<(), ChangeError> {
         self.remove(keys).await?;
         let dedup_ids = keys.iter().map(|key| EncodedId::new(dedup_id_of(key))).collect();
@@ -391,8 +388,8 @@ impl OfflineStore {
         let _ = self.removals.send(key);
     }
 
-    /// If `message` was stored before, returns the time in its key, even if the row has been removed since.
-    /// Returns `None` if the store cannot be read, so that the message is stored again rather than lost.
+    /// Looks for an earlier row of `message`, or the tombstone of one, and returns the time in its key. A
+    /// failed read counts as "not found", so that the message is stored twice rather than lost.
     fn stored_time(&self, account: &BareJid, message: &OfflineMessage) -> Option<u64> {
         if message.time == 0 {
             return None;
@@ -434,7 +431,7 @@ impl OfflineStore {
                 senders.quota_owner(self, Stanza::parse_bytes(message).ok().as_ref())?;
             usage.add(quota_owner, size, time_of(&rest).unwrap_or(0));
         }
-        // a home node might have chosen the latest time in place of the sending time, so assume that it has
+        // The keys do not show which times a home node has assigned. Assume that it has assigned the latest.
         usage.latest_assigned = usage.latest;
         Ok(usage)
     }
@@ -532,7 +529,7 @@ impl OfflineStore {
     }
 }
 
-/// Looks up which quota a message for one account counts against, and caches the answers by sender.
+/// Finds out which quota each message to one account counts against. Caches the answer for each sender.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,
@@ -559,8 +556,8 @@ impl<'a> SenderQuotas<'a> {
         let Some((sender, message)) = message.and_then(|it| Some((it.from.as_ref()?, it))) else {
             return Ok(QuotaOwner::Strangers(self.account.domain().into()));
         };
-        // Only MUC/Sub events count against a room's own quota, because only its subscribers get them.
-        // Invitations do not count, because any user can make a room send one.
+        // A room has its own quota only for MUC/Sub events, which the account gets because it has subscribed.
+        // Invitations do not use that quota, because any user can make a room send one.
         if sender.resource().is_none()
             && store.muc_domains.contains(sender.domain())
             && message.payload.starts_with(b"<event ")
@@ -576,8 +573,8 @@ impl<'a> SenderQuotas<'a> {
             contact.item.is_some() || contact.is_subscriber() || contact.is_subscribed_to()
         };
         let quota_owner = match QuotaOwner::of(sender, is_contact) {
-            // a sender of another domain counts as a stranger even with a guest's name: real guests write
-            // only within their own domain, and another server can choose any name
+            // Real guests write only within their own domain. Another server can give its users names that
+            // look like those of guests, so count such a sender as a stranger.
             QuotaOwner::Guest(_) if sender.domain() != self.account.domain() => {
                 QuotaOwner::Strangers(sender.domain().into())
             }
@@ -588,8 +585,8 @@ impl<'a> SenderQuotas<'a> {
     }
 }
 
-/// Adds to `cost` the cost of storing one offline message for `account`. `message_bytes` is the size of the
-/// message's content and attributes.
+/// Adds one offline message for `account` to `cost`, the amount by which the durable tables will grow.
+/// `message_bytes` is the size of the message's content and attributes.
 pub fn with_offline_row(cost: Cost, account: &str, message_bytes: usize) -> Cost {
     /// The tags of a message, and its `<delay/>`. An estimate.
     const TAGS_BYTES: usize = 150;

@@ -4,8 +4,8 @@
 //! A sender may use only a share of the space that other senders leave free, so there is always space for
 //! another sender. A "stranger" is a sender who is not a contact of the account. All strangers from one
 //! domain count as one sender, because one person can easily register many accounts. All strangers together
-//! may use half of the account's space, and all guests a quarter. Rooms without an archive that the account
-//! subscribes to ("groups") may together use half too.
+//! may use half of the account's space, and all guests a quarter. A "group" is a room that has no archive,
+//! and to which the account subscribes. All groups together may use half too.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -152,7 +152,6 @@ pub struct OfflineQuotas {
     swept: Mutex<Instant>,
 }
 
-/// How much is stored for one account, as [`OfflineQuotas`] remembers it.
 #[derive(Debug)]
 enum CachedUsage {
     Counted(OfflineUsage),

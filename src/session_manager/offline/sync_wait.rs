@@ -25,15 +25,15 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// This is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum total wait for one node's rows while rows keep arriving (the last within [`NODE_TIME_MAX`]). Rows
-/// arrive in no order, so giving up early leaves gaps among the messages. The wait still needs a limit,
+/// Replaces [`NODE_TIME_MAX`] while rows keep arriving, that is, while the last one is younger than that.
+/// Rows arrive in no order, so giving up early leaves gaps among the messages. The wait still needs a limit,
 /// because sessions hold back new messages meanwhile. This is an unmeasured default.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The connected nodes that have rows which this node is still missing. Each node maps to its
+/// The connected nodes from which this node has yet to fetch durable rows. Each node maps to its
 /// `ClusterMember::arrival`, a number that changes when the node rejoins the cluster.
 pub(crate) type UnsyncedNodes = BTreeMap<NodeId, u64>;
 
@@ -69,7 +69,7 @@ impl SyncWait {
         true
     }
 
-    /// Whether the time limit of the wait for any node in `unsynced` has not been reached yet.
+    /// Whether there is a node in `unsynced` whose time limit has not passed yet.
     fn must_wait(&self, unsynced: &UnsyncedNodes, since_fetch: Option<Duration>) -> bool {
         let is_fetching = since_fetch.is_some_and(|time| time < NODE_TIME_MAX);
         let time_max = if is_fetching { FETCH_TIME_MAX } else { NODE_TIME_MAX };

@@ -34,7 +34,7 @@ pub struct Holds<'a> {
     pub(super) jid: &'a FullJid,
     pub(super) outbox: &'a Arc<Outbox<DeliveryToken>>,
     pub(super) stream: &'a SessionStream,
-    /// Never read here: holding its lock keeps other tasks from writing to the session.
+    /// Used only as a lock: while it is held, no other task can write to the session.
     pub(super) csi_buffer: &'a Mutex<CsiBuffer>,
 }
 
@@ -55,8 +55,8 @@ impl Holds<'_> {
         }
     }
 
-    /// Holds back messages during a round of catching up. The messages that the session has missed wait too,
-    /// because they come from several queues and archives and must be sorted.
+    /// Holds back new messages until a round of catching up ends. The missed messages that the round finds
+    /// are held back too: they come from several queues and archives, and must be sorted first.
     pub fn hold_for_round(&self, now: Instant) {
         let _no_writes = self.csi_buffer.lock();
         if self.stream.awaited_round().is_none() {
@@ -75,7 +75,7 @@ impl Holds<'_> {
         let missed = std::mem::take(&mut *self.missed.lock());
         self.outbox.reorder_held(|items| {
             let mirror = self.stream.mirror();
-            // sort only if the session's copy holds back the same stanzas, which it might not in a handover
+            // do not sort if the session's copy holds back different stanzas, as it might in a handover
             if mirror.is_none_or(|mirror| mirror.copy(|copy| copy.held.len()) == items.len())
                 && let Some(order) = archive_order::restore_missed(items, &missed)
                 && let Some(mirror) = mirror
@@ -86,8 +86,8 @@ impl Holds<'_> {
         drop(self.guard_of_hold());
     }
 
-    /// Call this before writing the message `stored` from the mailbox, where it has the time `micros`.
-    /// Releases the held-back messages that are delayed and older, so that `stored` does not overtake them.
+    /// Keeps `stored`, a message from the mailbox, from overtaking older held-back messages: releases those
+    /// that have a `<delay/>`. Call this before writing `stored`. `micros` is its time in the mailbox.
     pub fn release_before(&self, stored: &[u8], micros: u64) {
         let _no_writes = self.csi_buffer.lock();
         if self.stream.is_in_handover() || self.stream.awaited_round().is_some() {
@@ -101,8 +101,9 @@ impl Holds<'_> {
             stampers(held).any(|from| from == self.jid.domain().as_bytes() || archive == Some(from))
                 && archive_order::time_of(held).is_some_and(|time| time < micros)
         };
-        // Held-back stanzas that a mailbox never stores, such as pubsub events, need not wait for the
-        // mailbox. They are released too if a message that is older than `stored` is queued behind them.
+        // Release everything up to the last message that is older than `stored`. Stanzas that no mailbox
+        // stores, such as pubsub events, can be among them. The search stops at any other stanza, which must
+        // wait for the mailbox.
         let may_be_stored = |held: &OutboxItem<DeliveryToken>| {
             held.class.is_message()
                 && !matches!(written_attribute(&held.bytes, b" type='"), b"groupchat" | b"headline")
@@ -172,8 +173,8 @@ impl Holds<'_> {
         }
     }
 
-    /// Releases the held-back message `dedup_id`, because it has also arrived among the earlier messages that
-    /// it waits for. It stays held during catching up, or behind an older message of the same archive.
+    /// Releases the message `dedup_id`. It was held back as a new message, but has now also arrived as a
+    /// missed one. It stays held during catching up, or if an older message of its archive is ahead of it.
     fn release_repetition(&self, dedup_id: DedupId) {
         let dedup_id = Some(dedup_id);
         let Some(mirror) = self.stream.mirror().filter(|_| self.stream.awaited_round().is_none())
@@ -187,8 +188,8 @@ impl Holds<'_> {
             let places = archive_order::place_of(&item.bytes).zip(place);
             places.is_some_and(|(other, own)| other.0 == own.0 && other.1 < own.1)
         };
-        // hold the stanzas back once more while reordering: otherwise another task could release them while
-        // the outbox and the session's copy have different orders
+        // While the outbox is reordered, its order differs from that of the session's copy. Add a hold of our
+        // own, so that no other task can release the stanzas meanwhile.
         self.outbox.hold_back();
         let is_due = Cell::new(false);
         self.outbox.reorder_held(|items| {
@@ -206,7 +207,7 @@ impl Holds<'_> {
         self.outbox.release();
     }
 
-    /// Records `item` as a missed message from `source`, so that [`Self::end_round_hold`] sorts it.
+    /// Records where the missed message `item` was found. [`Self::end_round_hold`] sorts by these records.
     fn note_missed(
         &self,
         item: &mut OutboxItem<DeliveryToken>,
@@ -218,8 +219,8 @@ impl Holds<'_> {
         self.missed.lock().push((mark, source));
     }
 
-    /// Decides whether a stanza that the client has missed is held back until catching up ends, and records
-    /// the stanza for sorting if so. A stanza without a `source` never waits.
+    /// Decides whether a missed stanza must wait until catching up ends. If so, records it for sorting.
+    /// `source` says where the stanza was found. With `None`, the stanza never waits.
     pub(super) fn rule_for_missed(
         &self,
         item: &mut OutboxItem<DeliveryToken>,
@@ -243,8 +244,8 @@ impl Holds<'_> {
                 self.note_missed(item, dedup_id, source);
                 HoldRule::Always(flow_of(&item.bytes))
             }
-            // The `<fin/>` of an archive page must not overtake the page's results. These are held back if
-            // they have also arrived as new stanzas.
+            // The results of an archive query may be held back, if they have also arrived as new stanzas. The
+            // `<fin/>` that ends their page must not overtake them.
             Some(_) if item.class.is_iq() && is_page_end(&item.bytes) => {
                 match self.hold_rule(item) {
                     HoldRule::Always(flow) => HoldRule::BehindFlow(flow),
@@ -258,8 +259,8 @@ impl Holds<'_> {
     /// Handles a missed message that turns out to be a duplicate of one that the session already has.
     pub(super) fn note_repetition(&self, dedup_id: DedupId, source: Option<Source>) {
         if let Some(source @ (Source::Queue | Source::BehindGap(_))) = source {
-            // Keep the source that sorts first. If the predecessor had already said that it skips stanzas, a
-            // message from before the skipped ones was wrongly recorded as `BehindGap` at first.
+            // A message from before a gap is wrongly recorded as `BehindGap` if it arrives after the
+            // predecessor has announced the gap. To correct that, keep the source that sorts first.
             let mut missed = self.missed.lock();
             let known = missed
                 .iter_mut()
@@ -271,7 +272,7 @@ impl Holds<'_> {
         self.release_repetition(dedup_id);
     }
 
-    /// Sorts `held_back` as `end_round_hold` would. For stanzas that leave the session during catching up.
+    /// Sorts stanzas that are taken out of the session during catching up, as `end_round_hold` would have.
     pub(super) fn restore_order(&self, held_back: &mut Vec<OutboxItem<DeliveryToken>>) {
         let missed = self.missed.lock();
         if !missed.is_empty() {
@@ -311,8 +312,8 @@ pub(super) fn stamp_late(
     }
 }
 
-/// A [`MessageHold`] that lasts while another session of the stream might still have earlier stanzas. It
-/// holds back presence and roster pushes too.
+/// A guard that holds back new stanzas while another session of the stream might still have earlier ones.
+/// Unlike a plain [`MessageHold`], it also holds back presence and roster pushes.
 #[derive(Debug)]
 #[must_use]
 pub struct GapHold {
@@ -341,13 +342,12 @@ fn flow_of(stanza: &[u8]) -> u64 {
     flow.finish()
 }
 
-/// Whether a message answers an archive query (XEP-0313 §4.2). Such a message is held back only like an IQ,
-/// so that the query need not wait. A `<result/>` is always the only child of its message.
+/// Whether a message is a result of an archive query (XEP-0313 §4.2). Holds treat a result like an IQ, so
+/// that they do not delay the query. A `<result/>` is always the only child of its message.
 fn is_archive_result(message: &[u8]) -> bool {
     behind_tag(message).starts_with(ARCHIVE_RESULT_START)
 }
 
-/// Whether an IQ is the `<fin/>` that follows the results of an archive query.
 fn is_page_end(stanza: &[u8]) -> bool {
     behind_tag(stanza).starts_with(b"<fin xmlns='urn:xmpp:mam:2'")
 }

@@ -52,9 +52,8 @@ use crate::stream_life::{StreamEvent, StreamFacts};
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 use crate::written_stanza::{behind_tag, is_answer_or_push, written_attribute, written_sender};
 
-/// How far back a round of catching up reads, from the moment at which a node's loss is noticed. This covers
-/// the time until a silent node is given up, and 10 s before the node was last heard. This is an unmeasured
-/// default.
+/// A round of catching up reads this far back, counted from when a node's loss is noticed. That covers the
+/// time to give up a silent node, and the last 10 s before it fell silent. Unmeasured default.
 const LOOK_BACK_MILLIS_MAX: u64 = 30_000;
 
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121 §2.2).
@@ -72,8 +71,8 @@ pub const BLOCKING: u8 = 4;
 /// to the mailbox as well. This applies only to the kinds of messages that the store keeps.
 pub const DISCONNECTED: u8 = 8;
 
-/// Flag of a session row: the session continues an earlier one with the same full JID, which its
-/// client has resumed or its node has adopted.
+/// Flag of a session row: the session continues an earlier session with the same full JID, after a resumption
+/// or an adoption.
 pub const CONTINUED: u8 = 32;
 
 /// Flag of a session row: the client has queried its archive, so it recognises messages by their ids.
@@ -131,7 +130,7 @@ pub struct BoundSession {
 
 impl Drop for BoundSession {
     fn drop(&mut self) {
-        // release what waits for catching up: after a failed resumption, the connection keeps this outbox
+        // End the hold for catching up. After a failed resumption, the connection goes on using this outbox.
         if self.stream.awaited_round().is_some() {
             self.outbox.release();
         }
@@ -172,9 +171,9 @@ impl BoundSession {
         }
     }
 
-    /// Makes the session resumable, and attaches `mirror` to its outbox. `enabled` is the `<enabled/>`
-    /// element to queue: the client counts only the stanzas after it. With `None`, it counts all queued
-    /// stanzas.
+    /// Makes the session resumable, and attaches `mirror` to its outbox. Queues `enabled`, the `<enabled/>`
+    /// element, after which the client starts to count stanzas. Without it, the client counts the whole
+    /// queue.
     pub fn begin_stream(
         &self,
         facts: StreamFacts,
@@ -250,13 +249,13 @@ impl BoundSession {
         }
     }
 
-    /// Whether `stanza` is an IQ for which [`Self::note_from_copy`] was called.
+    /// Whether `stanza` repeats an IQ that this session has already taken from a lost session's copy.
     pub fn has_iq_from_copy(&self, stanza: &[u8]) -> bool {
         self.id_of_copied_iq(stanza).is_some_and(|id| self.dedup_window().contains(id))
     }
 
-    /// Derives an id from the bytes of an IQ and this session's number. With the number, a successor does not
-    /// mistake an identical but new IQ for a repetition.
+    /// Derives an id from the bytes of an IQ. A successor inherits the ids, and must not mistake a new IQ
+    /// with the same bytes for a repetition. So the id also depends on this session's number.
     fn id_of_copied_iq(&self, stanza: &[u8]) -> Option<DedupId> {
         StanzaClass::of(stanza)
             .is_iq()
@@ -304,7 +303,7 @@ impl BoundSession {
         let csi_buffer = self.csi_buffer.lock();
         let mirror = self.mirror().filter(|_| csi_buffer.state == CsiState::Disconnected);
         let Some(mirror) = mirror else { return 0 };
-        // drop only messages that the session's copy has too, so that it stays equal to the outbox
+        // the session's copy must stay equal to the outbox, so drop only the messages that both have
         let copied: HashSet<DedupId> = mirror.copy(|copy| {
             let queued = copy.ready.iter().filter_map(|(_, dedup_id)| *dedup_id);
             queued.filter(|dedup_id| dedup_ids.contains(dedup_id)).collect()
@@ -313,7 +312,7 @@ impl BoundSession {
             item.token.dedup_id().is_some_and(|id| copied.contains(&id))
                 && matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored())
         });
-        // forget the ids, because a message that the mailbox has refused might be sent again
+        // if the mailbox has refused a message, it might be sent again, and must not count as a duplicate
         self.dedup_window().remove_all(items.iter().filter_map(|item| item.token.dedup_id()));
         let count = items.len();
         items.into_iter().for_each(|item| item.token.stored());
@@ -327,8 +326,8 @@ impl BoundSession {
         ids.into_iter().filter(|id| !queued.contains(id)).map(EncodedId::new).collect()
     }
 
-    /// Forgets the ids of the messages that the client has acknowledged, to save memory. To be
-    /// called when the client has been away for so long that none of them can be repeated.
+    /// Saves memory by forgetting the deduplication ids of the messages that the client has acknowledged.
+    /// Call this when the client has been away for so long that these messages can no longer arrive again.
     pub fn forget_delivered_ids(&self) {
         if self.dedup_window().extra_count() > 0 {
             return;
@@ -380,7 +379,7 @@ impl BoundSession {
         self.stream.described(&self.presence.lost_sessions)
     }
 
-    /// Returns the roster as this session has sent it to the client. Empty after a handover or an adoption.
+    /// Returns hashes of the roster data that the client was sent. Empty after a handover or adoption.
     pub fn shown_roster(&self) -> ShownRoster {
         let is_shared = self.row.lock().flags & CONTINUED != 0;
         if is_shared || self.stream.is_handed_over() {
@@ -448,7 +447,8 @@ impl BoundSession {
         self.stream.life_changed.notify_waiters();
     }
 
-    /// Waits until [`Self::has_pending_change`] is false. A query that follows a change counts as one too.
+    /// Waits until this node's disk has the changes that the client has made to its account. If the client
+    /// has sent a query behind such a change, also waits until that query is handled.
     pub async fn wait_for_changes(&self) {
         self.stream.wait_for(|_| !self.has_pending_change()).await;
     }
@@ -470,8 +470,8 @@ impl BoundSession {
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id.is_some_and(|id| self.dedup_window().contains(id)) {
-            // report the duplicate as written now, without waiting for the backup node: the task that
-            // delivers offline messages waits for this report
+            // The task that delivers offline messages waits until each message is reported as written. So
+            // report the duplicate at once, without waiting for the backup node.
             token.note_written();
             if matches!(token.duty(), Some(Duty::OfflineCopy(_))) {
                 // the mailbox keeps its row until the client acknowledges the message that arrived first
@@ -491,8 +491,8 @@ impl BoundSession {
         {
             self.note_seen(fetched);
         }
-        // Decide by cluster time whether the message might need a `<delay/>`, so that a fast local clock
-        // causes none. Skip this check after a standstill, because cluster time can lag then.
+        // Judge the message's age by cluster time first, so that a fast local clock causes no `<delay/>`.
+        // After a standstill, cluster time can lag, so any message might be late then.
         let may_be_late = |durable: &DurableTables| {
             is_late_at(&bytes, dedup_id, || durable.cluster_time_millis())
                 || durable.cluster().standstill.is_unsettled()
@@ -502,9 +502,9 @@ impl BoundSession {
             self.stamp_with_earlier(&mut bytes, dedup_id, &csi_buffer);
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
-        // In two cases, the sender's token ends as soon as the backup node has the stanza. A disconnected
-        // client can stay away for long, and the sender must not wait for it. Presence and IQs have no
-        // deduplication id, so their sender must not send them again once the backup node has them.
+        // In two cases, the sender's token ends as soon as the backup node has the stanza:
+        // - The client is disconnected. It can stay away for long, and the sender must not wait for it.
+        // - The stanza is a presence or an IQ. It has no deduplication id, so it must not be sent again.
         let is_released = is_disconnected
             || (self.mirror().is_some() && !class.is_message() && token.needs_ack());
         let (sender, token) = match is_released {
@@ -516,8 +516,8 @@ impl BoundSession {
         result
     }
 
-    /// Adds a `<delay/>` to `message` if it has waited a second or more, and then also to such messages of
-    /// the same sender in the queue. Otherwise a client would date those by their arrival, after `message`.
+    /// Adds a `<delay/>` to `message` if it has waited a second or more. The sender's earlier messages in the
+    /// queue then get one too. Otherwise the client would date them by their arrival, later than `message`.
     fn stamp_with_earlier(
         &self,
         message: &mut Bytes,
@@ -531,14 +531,14 @@ impl BoundSession {
         }
         let sender = written_sender(message);
         self.outbox.change_ready(|items| {
-            // stop at the latest message with a `<delay/>`: the earlier ones were checked when it got that
+            // go back only to the last stamped message: this function has already checked those before it
             let mut earlier: Vec<&mut OutboxItem<DeliveryToken>> = items
                 .iter_mut()
                 .rev()
                 .filter(|item| item.class.is_message() && written_sender(&item.bytes) == sender)
                 .take_while(|item| !stampers(&item.bytes).any(|from| from == domain.as_bytes()))
-                // only an archive id shows a message's age; skipping the others avoids lookups of
-                // deduplication ids, which read the session's whole copy
+                // Skip messages without an archive id, because their age is unknown. That saves looking up
+                // their deduplication ids, which reads the session's whole copy.
                 .filter(|item| memchr::memmem::find(&item.bytes, b"<stanza-id ").is_some())
                 .collect();
             if let Some(mirror) = self.mirror().filter(|_| !earlier.is_empty()) {
@@ -550,8 +550,7 @@ impl BoundSession {
         });
     }
 
-    /// Whether a message with the time `millis` is so recent that the next round of catching up might read it
-    /// from the archive.
+    /// Whether the next round of catching up might read far enough back to find a message from `millis`.
     fn may_be_in_next_period(&self, millis: u64) -> bool {
         let Some(durable) = &self.durable else { return false };
         durable.cluster_time_millis().saturating_sub(millis) < LOOK_BACK_MILLIS_MAX
@@ -583,7 +582,7 @@ impl BoundSession {
                 self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token, class })));
             return full.map(|()| SessionWriteOutcome::Written);
         }
-        // a message for a disconnected client gets its `<delay/>` now, so that the session's copy has it too
+        // if the client is disconnected, add the `<delay/>` now, so that the session's copy has it too
         let stamp = || stamped(&bytes, dedup_id, self.jid.domain(), SystemTime::now());
         let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
         let is_reported = is_disconnected || self.stream.was_notified();
@@ -620,9 +619,8 @@ impl BoundSession {
         result
     }
 
-    /// Writes the stanzas that were held back for an inactive client. If the client is disconnected, each new
-    /// presence replaces the queued presence of its sender, unless a message of that sender follows the
-    /// queued one.
+    /// Writes the stanzas that were held back for an inactive client. For a disconnected client, a presence
+    /// replaces its sender's earlier presence in the queue, unless that sender has sent a message in between.
     fn push_deferred(&self, csi_buffer: &mut CsiBuffer) -> Result<(), SessionWriteError> {
         let stanzas = csi_buffer.release();
         if stanzas.is_empty() {
@@ -644,9 +642,9 @@ impl BoundSession {
         Holds { missed, jid, outbox, stream, csi_buffer }
     }
 
-    /// Queues a stanza that must wait as long as the session holds any stanzas back, such as one that the
-    /// predecessor had held back. Later stanzas of the same sender wait behind it. Exception: if it is an IQ
-    /// from the server, such as a ping, the server's later answers do not wait.
+    /// Queues a stanza of any kind that must wait until the session's holds end, for example because the
+    /// predecessor had held it back. Later stanzas of the same sender wait behind it. But the server's
+    /// answers do not wait behind an IQ from the server, such as a ping.
     pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: Option<DedupId>) {
         self.holds().hold_again(item, dedup_id, || self.adopted_stamp());
     }
@@ -682,10 +680,11 @@ impl BoundSession {
         }
     }
 
-    /// Queues a stanza that the client's previous session did not deliver. The stanza is placed ahead of any
-    /// messages that `hold_messages` is holding back. It is accepted even if the outbox is full. A message
-    /// that the session already has is dropped. If the session is holding that message back, for example
-    /// because a room's new home node has repeated it, the held message is released.
+    /// Queues a stanza that the client's previous session did not deliver, even if the outbox is full. The
+    /// stanza goes ahead of the new messages that are held back.
+    ///
+    /// A duplicate is dropped. The session may be holding the same message back as a new one, for example
+    /// because a room's new home node has repeated it. That message is then released.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -697,9 +696,9 @@ impl BoundSession {
         self.write_for_lost(item, dedup_id, self.adopted_stamp())
     }
 
-    /// Like [`Self::write_missed`], for a stanza that was meant for the lost session with the bind stamp
-    /// `stamp`. After a handover within the lost node, one adopted session continues two lost sessions, and
-    /// `stamp` keeps their stanzas in order.
+    /// Like [`Self::write_missed`], for a stanza that was addressed to a lost session. `stamp` is that
+    /// session's bind stamp. If a node is lost during a handover between two of its own sessions, this
+    /// session gets the stanzas of both, and sorts them by `stamp`.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -709,20 +708,20 @@ impl BoundSession {
         dedup_id: Option<DedupId>,
         stamp: u64,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        // If the lost session still lacked stanzas of its predecessor (a gap), this stanza belongs after
-        // those. It never reached the lost node, so it also follows the stanzas that were held back there.
+        // The lost session may have been waiting for stanzas of its predecessor. This stanza belongs after
+        // those. It also belongs after the stanzas that the lost node held back, because it never got there.
         let is_later = self.stream.is_behind_gap() && self.stream.is_being_adopted();
         let source = if is_later { Source::BehindGap(stamp) } else { Source::Queue };
         self.queue_missed(item, dedup_id, Some(source))
     }
 
-    /// Returns the bind stamp of the lost session that this one has adopted, which is 1 less than this one's.
+    /// For an adopted session, returns the bind stamp of the lost original. An adoption adds 1 to the stamp.
     pub fn adopted_stamp(&self) -> u64 {
         self.row.lock().bound.saturating_sub(1)
     }
 
-    /// Like [`Self::write_missed`], for a stanza of a predecessor. If this session was adopted, the stanza
-    /// comes from the predecessor of the lost session.
+    /// Like [`Self::write_missed`], for a stanza that a predecessor forwards in a handover. If this session
+    /// was adopted, the handover had begun with the lost session as the successor.
     ///
     /// # Errors
     /// Returns the stanza if the session has ended or is ending.
@@ -760,7 +759,7 @@ impl BoundSession {
         self.queue_missed(item, dedup_id, None)
     }
 
-    /// Queues a stanza that the client has missed. Only with a `source` is it held back during catching up.
+    /// Queues a stanza that the client has missed. If `source` is `None`, it does not wait for catching up.
     fn queue_missed(
         &self,
         mut item: OutboxItem<DeliveryToken>,
@@ -810,8 +809,8 @@ impl BoundSession {
         self.outbox.put_back(items);
     }
 
-    /// Returns those of the undelivered `items` that may go to another session. Adds the deduplication id to
-    /// each message, so that the client's next session can recognise it.
+    /// Takes stanzas that this session has not delivered, and returns those that may go to another session.
+    /// Each message carries its deduplication id, so that the client's next session can detect a duplicate.
     pub fn leftovers(
         &self,
         mut items: Vec<OutboxItem<DeliveryToken>>,
@@ -820,8 +819,8 @@ impl BoundSession {
         if let Some(mirror) = self.mirror() {
             mirror.add_dedup_ids(items.iter_mut());
         }
-        // Forget the ids of these stanzas. If they are routed to a lost node's lingering session, they can
-        // come back to this session, which must not drop them as duplicates.
+        // The router might send these stanzas to a lingering session of a lost node, and from there they can
+        // come back to this session. Forget their ids, so that they do not count as duplicates then.
         self.dedup_window().remove_all(items.iter().filter_map(|item| item.token.dedup_id()));
         let account = self.jid.as_jid().bare_str();
         for item in items.extract_if(.., |item| is_answer_or_push(&item.bytes, account)) {
@@ -838,10 +837,10 @@ impl BoundSession {
         waiting
     }
 
-    /// Removes all stanzas that are queued for the client, and returns them in two lists. The first
-    /// list contains the stanzas that are ready to be written. The second contains the messages
-    /// that [`Holds::hold_messages`] is holding back, and then what was deferred for an inactive
-    /// client, which is the newest. Used when the client resumes the session over another connection.
+    /// Empties the queue when the client resumes over another connection. Returns two lists:
+    /// - The stanzas that are ready to be written.
+    /// - The messages that [`Holds::hold_messages`] is holding back. They are followed by the newest stanzas,
+    ///   those that were deferred while the client was inactive.
     pub fn take_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
         let inactive = self.csi_buffer.lock().release();
         let [mut waiting, mut held_back] = self.outbox.take_separately();
@@ -892,13 +891,12 @@ pub fn may_wake(stanza: &[u8]) -> bool {
         || is_iq_set(stanza) && memchr::memmem::find(stanza, JINGLE.as_bytes()).is_some()
 }
 
-/// Whether a stanza that this server has serialised is an IQ of the type `set`, such as a roster push.
 fn is_iq_set(stanza: &[u8]) -> bool {
     written_attribute(stanza, b" type='") == b"set"
 }
 
-/// If `message` is a result of an archive query, returns the id under which the session records that its
-/// client has [fetched](DedupId::fetched_from) the archived message, and that message's time in milliseconds.
+/// Reads a result of an archive query. Returns the id that marks the archived message as
+/// [fetched](DedupId::fetched_from) by the client, and its time in milliseconds. `None` for other stanzas.
 fn fetched_id_in(message: &[u8]) -> Option<(DedupId, u64)> {
     let id = written_attribute(behind_tag(message).strip_prefix(ARCHIVE_RESULT_START)?, b" id='");
     let number = |digits: &[u8]| u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();

@@ -46,8 +46,8 @@ pub struct SentPresence {
     pub directed_content: BTreeMap<Jid, Bytes>,
     /// Hashes of the presence subscribers that might have got `last`. Known only to this node.
     pub viewers: BTreeSet<u64>,
-    /// The subscribers in `viewers` that a home node has told that this session is unavailable, each with
-    /// that node. They stay in `viewers`, because that presence might get lost. Known only to this node.
+    /// Subscribers to which a home node has sent this session's unavailable presence, each mapped to that
+    /// node. They stay in `viewers` too, because that presence might get lost. Known only to this node.
     pub told_viewers: BTreeMap<u64, NodeId>,
     /// When `last` was last broadcast, or sent to a subscriber. Known only to this node.
     pub shown_at: Option<Instant>,
@@ -69,7 +69,6 @@ fn replaceable_sender(stanza: &[u8]) -> Option<&[u8]> {
     is_replaceable.then(|| written_attribute(stanza, b" from='"))
 }
 
-/// The sender of a message. `None` for other stanzas.
 fn message_sender(item: &OutboxItem<DeliveryToken>) -> Option<&[u8]> {
     item.class.is_message().then(|| written_attribute(&item.bytes, b" from='"))
 }
@@ -93,9 +92,9 @@ pub(super) fn drop_replaced(outbox: &Outbox<DeliveryToken>, newer: &[Bytes]) {
     outbox.remove_obsolete(is_obsolete).into_iter().for_each(|item| item.token.delivered());
 }
 
-/// Drops obsolete presence from `items`. Of each sender, the latest presence stays, and so does the latest
-/// presence before each of its messages. Otherwise a client would get a room's message from an unknown
-/// occupant.
+/// Drops each presence in `items` that a later presence of the same sender makes obsolete. A presence stays
+/// if its sender has sent a message between the two. Otherwise a client would get a room's message from an
+/// unknown occupant.
 pub fn keep_latest_presence(items: &mut Vec<OutboxItem<DeliveryToken>>) {
     let mut senders: HashSet<Vec<u8>> = HashSet::new();
     for item in std::mem::take(items).into_iter().rev() {

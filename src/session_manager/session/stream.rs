@@ -59,12 +59,12 @@ impl SessionStream {
         self.life.lock().inheritance().is_some()
     }
 
-    /// Returns which stanzas the session is getting from its predecessor, or `None` if it waits for none.
+    /// Returns which part of the stream the predecessor is forwarding. `None` if the session awaits no part.
     pub fn inherited_part(&self) -> Option<InheritedPart> {
         self.life.lock().inheritance().map(|inheritance| inheritance.part)
     }
 
-    /// Whether the predecessor has skipped stanzas that it lacks, and is now sending the ones after them.
+    /// Whether the predecessor's queue has a gap, and the stanzas after that gap are now arriving.
     pub fn is_behind_gap(&self) -> bool {
         self.inherited_part() == Some(InheritedPart::BehindGap)
     }
@@ -113,7 +113,8 @@ impl SessionStream {
         self.life.lock().is_leaving()
     }
 
-    /// Reads the state that moves with the stream. `None` if it is not resumable. `read` must take no lock.
+    /// Calls `read` on the stream's facts, the state that each session of the stream passes on to the next.
+    /// Returns `None` if the stream is not resumable. `read` must take no lock.
     pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> Option<T> {
         self.life.lock().facts().map(read)
     }
@@ -129,7 +130,7 @@ impl SessionStream {
         self.suspension().is_some_and(|suspension| suspension.pushed.is_some())
     }
 
-    /// Says from which lost node the session was adopted. `None` if it was not, or the client has resumed it.
+    /// For an adopted session, returns the lost node that it comes from. `None` once the client has resumed.
     pub fn adoption(&self) -> Option<AdoptedFrom> {
         self.facts(StreamFacts::adoption)?
     }
@@ -161,8 +162,8 @@ impl SessionStream {
         self.role().successor() == Some(Successor::Remote)
     }
 
-    /// Keeps the backup node from counting the client's latest stanza as handled, until the result is dropped
-    /// (see `ClientTokens::hold_latest`). Has no effect if the stream cannot be resumed.
+    /// Until the returned guard is dropped, the session's copy does not count the client's latest stanza. If
+    /// this node is lost meanwhile, the client sends that stanza again. Only for resumable streams.
     pub fn hold_latest_stanza(&self) -> Transit {
         self.mirror().map(|mirror| mirror.client_tokens.hold_latest()).unwrap_or_default()
     }
@@ -207,7 +208,7 @@ impl<T> Deref for DescribedPart<'_, T> {
 
 impl<T> DerefMut for DescribedPart<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        // noting the change before it is made is safe: the mirror cannot read the field until it is unlocked
+        // The caller has yet to change the field. But the mirror cannot read it before the guard is dropped.
         self.mirror.take().into_iter().for_each(|mirror| mirror.note_description_changed());
         &mut self.guard
     }
