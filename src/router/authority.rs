@@ -21,7 +21,7 @@ pub enum Caller<'a> {
     Account(&'a BareJid),
 }
 
-/// What a caller wants to do. `Control` includes `Represent`, which includes `Manage`.
+/// What a caller wants to do. The right to `Control` implies `Represent`, and `Represent` implies `Manage`.
 #[derive(Debug, Clone, Copy)]
 pub enum Act<'a> {
     /// Administer what concerns all domains.
@@ -31,8 +31,8 @@ pub enum Act<'a> {
     /// Read or change an account's private data, or send in its name. If the account is an administrator, the
     /// caller must also have rights for every domain that the account administers.
     Represent(&'a BareJid),
-    /// Decide who can log in to an account, or use the account's rights as an administrator. No API token may
-    /// do this to an administrator's account, because the token could then escape its scopes.
+    /// Change who can log in to an account, or use its rights as an administrator. An API token may never do
+    /// this to an administrator's account, because it would gain rights beyond its scopes.
     Control(&'a BareJid),
 }
 

@@ -56,7 +56,7 @@ impl Router {
             }
             kind if kind.is_subscription() => {
                 let mut token = self.begin_account_change(session);
-                // holds up the client's acknowledgement only for a local contact, never for another server
+                // the client's acknowledgement waits for this stanza only if the contact is on this server
                 if self.modules.serves(to.domain()) {
                     token = token.with_transit(session.stream.hold_latest_stanza());
                 }
@@ -223,9 +223,8 @@ impl Router {
         });
     }
 
-    /// Decides whether to route a message again after its handling has failed. If `tries` is below
-    /// `TRIES_MAX`, returns `context` unchanged for the next attempt. Otherwise sends an error to
-    /// the message's sender and returns `None`.
+    /// Called when handling a message has failed. Returns `context` for another attempt. Once `tries` reaches
+    /// `TRIES_MAX`, sends the sender an error and returns `None`.
     fn retry_or_return(
         &self,
         stanza: &Stanza,

@@ -27,7 +27,7 @@ const ELEMENT_TIME: Duration = Duration::from_millis(200);
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes to confirm their progress.
     bytes: u32,
-    /// XML elements read since the other nodes fell behind, including those of the last read before that.
+    /// XML elements read during the current lag, and in the last read before it began.
     elements: u32,
     /// Shows whether this node still waits for the other nodes to confirm that they have processed
     /// the stream's bytes. `None` if this node has never asked them.
@@ -59,13 +59,13 @@ impl ClusterBackpressure {
         self.bytes >= UNCONFIRMED_BYTES_MAX && !self.is_confirmed()
     }
 
-    /// Counts XML elements read from a client. The count restarts if `lag` is `None`: the cluster keeps up.
+    /// Counts XML elements read from a client. If there is no `lag`, first forgets the earlier elements.
     pub fn count_elements(&mut self, elements: u32, lag: Option<Duration>) {
         self.elements = lag.map_or(0, |_| self.elements).saturating_add(elements);
     }
 
-    /// Whether reading must pause, because the client has sent more than one element per `ELEMENT_TIME`
-    /// during `lag`, the time for which the other nodes have been behind.
+    /// Whether the client has sent too much during `lag`, the time for which the other nodes have been
+    /// behind. It may send one element per `ELEMENT_TIME`; beyond that, reading must pause.
     pub fn has_used_share(&self, lag: Option<Duration>) -> bool {
         lag.is_some_and(|lag| lag < ELEMENT_TIME * self.elements)
     }

@@ -10,8 +10,8 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
-/// This node begins a barrier after reading this many XML elements from its clients. A slow barrier shows
-/// overload only if they have sent as many again meanwhile. Unmeasured default.
+/// This node begins a barrier after reading this many XML elements from its clients. A slow barrier counts as
+/// overload only if the clients send this many more while it runs. Unmeasured default.
 const ELEMENTS_MAX: u64 = 1_024;
 
 /// A barrier that takes longer shows that other nodes are behind. Unmeasured default: more than a round trip.

@@ -73,7 +73,6 @@ fn without_page_end(answer: Stanza) -> Stanza {
     Stanza { id: answer.id.clone(), ..query }.error(error).unwrap_or(answer)
 }
 
-/// Removes the carbon copies that go to `sessions`.
 pub(super) fn drop_copies_for(sessions: &[SessionRef], copies: &mut Vec<Effect>) {
     let is_listed = |to: &SessionRef| sessions.contains(to);
     copies.retain(|copy| !matches!(copy, Effect::Write(to, _) if to.iter().all(is_listed)));
@@ -90,7 +89,7 @@ impl Router {
             return self.offline.store_or_return(stanza.clone(), context);
         }
         let bytes = stanza.write();
-        // if the delivery to one session is repeated, the others must not get the message twice
+        // if the delivery is repeated, sessions that already have the message recognise it by this id
         if session_refs.len() > 1 || has_remote_session {
             context.dedup_id = dedup_id(stanza, &context);
         }
@@ -152,8 +151,8 @@ impl Router {
         }
     }
 
-    /// Keeps `receipt` alive, which delays the sender's acknowledgement, until the backup nodes have all that
-    /// was written to the listed sessions. Ignores sessions of other nodes.
+    /// Delays the sender's acknowledgement, by keeping `receipt` alive, until the backup nodes have
+    /// everything that was written to the listed sessions. Ignores sessions of other nodes.
     pub(crate) fn hold_until_mirrored(&self, session_refs: &[SessionRef], receipt: &Transit) {
         if receipt.is_empty() {
             return;
@@ -172,9 +171,9 @@ impl Router {
 
     /// Delivers a stanza and its carbon `copies`.
     ///
-    /// Normally, the sender is acknowledged as soon as one other node has the message. With several recipient
-    /// sessions that is too early, because that node delivers only to its own sessions. So such a message
-    /// gets a [`RouteContext::receipt`], which makes the acknowledgement wait for all sessions.
+    /// The sender normally gets its acknowledgement as soon as one other node has the message. That is too
+    /// early if several sessions get the message, because that node delivers only to its own. In that case a
+    /// [`RouteContext::receipt`] makes the acknowledgement wait for all sessions.
     pub(super) fn deliver_with_copies(
         &self,
         stanza: &Stanza,
@@ -204,8 +203,9 @@ impl Router {
     /// `dedup_id` is the deduplication id of the original message. The copies get an id that is derived from
     /// it. So if the original is sent again, no session gets its copy twice.
     ///
-    /// `token` is a share of the original's token; `receipt` delays the sender's acknowledgement. Both are
-    /// kept until each copy is on a second node: the session's own node, or a local session's backup node.
+    /// `token` is a share of the original's token, and `receipt` delays the sender's acknowledgement. Both
+    /// are kept until each carbon copy is on another node: the node of its session or, for a local
+    /// session, the backup node.
     pub(super) fn deliver_copies(
         &self,
         copies: Vec<Effect>,
@@ -251,8 +251,8 @@ impl Router {
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions share the
     /// stanza's delivery token.
     ///
-    /// If a message comes from another node and only some of the sessions have a copy on a backup node, only
-    /// those share the token. A session without a copy would keep its share until its client has the message.
+    /// Exception: if a message comes from another node, and some of the sessions have a copy on a backup
+    /// node, the others get no share. They would keep it until their clients have the message.
     ///
     /// Returns `false` if one of the sessions has ended. The stanza might then have been routed again.
     pub(super) fn write_to_local_sessions(
@@ -349,8 +349,8 @@ impl Router {
         has_arrived
     }
 
-    /// Queues a stanza for `session`. If `is_safe_in_queue` accepts the message, the sender's acknowledgement
-    /// waits only until the backup node has the message, and not until the client has it.
+    /// Queues a stanza for `session`. If the stanza is a message for which `is_safe_in_queue` is true, its
+    /// sender gets the acknowledgement once the backup node has it, without waiting for the client.
     fn queue_for_client(
         &self,
         session: &BoundSession,
@@ -363,8 +363,8 @@ impl Router {
             token.of_sender().duty(),
             Some(Duty::Ack(..) | Duty::Client(_) | Duty::Submitted(..))
         ) || matches!(token.duty(), Some(Duty::InTransit(..)));
-        // If archives are off, even a message with text from another node is acknowledged once the session's
-        // copy has it. This node must then store the message if the client does not acknowledge it.
+        // If archives are off, this node acknowledges every message from another node once the session's copy
+        // has it, even a message with text. So this node must store it if the client never acknowledges it.
         let is_kept_here = || {
             !self.archive().is_on()
                 && class.is_message()
@@ -386,7 +386,7 @@ impl Router {
         let outcome = match sessions.write_to(session, OutboxItem { bytes, token, class }, dedup_id)
         {
             Err(SessionWriteError::SessionEnded(mut item)) => {
-                // gives the message its sender's token back, so that the sender learns if rerouting fails
+                // puts the sender's token back into the item, so that the sender is told if rerouting fails
                 if let Some(Duty::Mirrored(duty)) = item.token.duty() {
                     let sender = duty.take_sender();
                     std::mem::replace(&mut item.token, sender).forwarded();
@@ -401,11 +401,11 @@ impl Router {
 
     /// The deduplication id under which `message` is written to `session`.
     ///
-    /// If the addressed session ends, its messages go to the account's other sessions, which also get carbon
-    /// copies of them. Whichever of the two arrives second takes the first one's id, so the session drops it.
+    /// A session can get both a message and its carbon copy: when the addressed session ends, its messages go
+    /// to the account's other sessions. The second to arrive gets the first one's id, and is dropped.
     ///
-    /// An original with content is dropped only if the client is known to have acknowledged the carbon copy.
-    /// Otherwise the carbon copy might end with the session, and only an original goes to the mailbox.
+    /// But an original with content keeps its own id, unless the client is known to have acknowledged the
+    /// carbon copy. If the session ends, a queued carbon copy is lost, but an original goes to the mailbox.
     fn id_in_session(session: &BoundSession, message: &[u8], dedup_id: DedupId) -> DedupId {
         let account = session.jid.as_jid().bare_str();
         let is_carbon_copy = || written_attribute(message, b" from='") == account.as_bytes();
@@ -574,9 +574,8 @@ impl Router {
         }
     }
 
-    /// Routes a serialised stanza again, unless it was meant for one session only. That is true of the
-    /// results of an archive query, and of carbon copies (XEP-0280) and events of rooms, which each session
-    /// gets separately.
+    /// Routes a serialised stanza again. Drops results of archive queries, carbon copies (XEP-0280) and
+    /// events of rooms instead, because each of these was meant for one session only.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         let context = RouteContext { has_missed_session: true, ..context };
         self.parse_for_routing(bytes, context, |stanza, context| {
@@ -614,10 +613,10 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
-        // A room removes an occupant whose message bounces. After a failed delivery that would be wrong: the
-        // session may only be unreachable, or a new session may have its address; an ended session leaves
-        // this server's rooms anyway. So only a first attempt bounces, to remove an occupant whose session
-        // had ended before the room handled its join.
+        // A room removes an occupant if a message to that occupant bounces. That is right on the first
+        // attempt: the session had ended before the room handled its join. After a failed delivery, the
+        // message is dropped instead. The session may only be unreachable, or a new session may have its
+        // address. And if the session has ended, it leaves this server's rooms anyway.
         if !context.is_first && self.is_for_own_occupant(stanza) {
             debug!("dropped a message of a room that has not reached its session");
             return context.token.delivered();
@@ -633,7 +632,6 @@ impl Router {
         context.token.returned();
     }
 
-    /// Whether a stanza is a message from a room of this server to a session of this server.
     fn is_for_own_occupant(&self, stanza: &Stanza) -> bool {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
         stanza.kind == Kind::Message(MessageType::Groupchat)
@@ -722,7 +720,6 @@ pub(crate) fn dedup_id(stanza: &Stanza, context: &RouteContext) -> Option<DedupI
     context.dedup_id.or_else(|| matches!(stanza.kind, Kind::Message(_)).then(of_message))
 }
 
-/// Returns the nodes that have these sessions, without duplicates.
 pub(crate) fn owner_nodes(session_refs: &SessionRefs) -> SmallVec<[NodeId; 2]> {
     let mut owners: SmallVec<[NodeId; 2]> =
         session_refs.iter().map(|session_ref| session_ref.owner).collect();

@@ -30,7 +30,7 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 use crate::extension::Separation;
 use crate::route_context::RouteContext;
 
-/// The means to deliver an envelope that was meant for a lost node to the sessions adopted from that node.
+/// Lets a service deliver an envelope for a lost node to the sessions that this node has adopted from it.
 #[derive(Clone, Copy)]
 pub struct Adopted<'a> {
     /// The lost node's sessions that this node has adopted, by their numbers on the lost node.
@@ -119,9 +119,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         let _ = (session, token);
     }
 
-    /// Called when a client repeats its initial presence after a resumption, and `session` becomes available
-    /// only now. A lost node may have handled that presence without updating the session's copy, so the
-    /// client has missed the stanzas that go only to available sessions.
+    /// Called when a client sends its initial presence again after a resumption, and `session` only now
+    /// becomes available. A lost node may have handled the first one without updating the session's copy. In
+    /// that case the session has since missed the stanzas that go only to available sessions.
     fn first_presence_repeated(&self, session: &BoundSession) {
         let _ = session;
     }
@@ -168,9 +168,9 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         false
     }
 
-    /// For a room whose home node is this node, waits until the room's copies are merged. Returns how to read
-    /// its archive, the sessions that get its messages, and the time (in microseconds) up to which some of
-    /// these sessions might have missed messages. Returns `None` if the sessions are not known yet.
+    /// Called at the home node of `room`. Waits until the room's copies are merged. Returns a reader for its
+    /// archive, the sessions that get its messages, and a time in microseconds: until then, some of these
+    /// sessions may have missed messages. Returns `None` if the sessions are not known yet.
     fn archive_readers<'a>(
         &'a self,
         room: &'a BareJid,
@@ -179,8 +179,8 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns the rooms of this service whose messages `accounts` get by subscription, without joining. The
-    /// list may include further rooms: [`Self::archive_readers`] says who really gets them.
+    /// Returns the rooms of this service to which `accounts` are subscribed (MUC/Sub). The list may have too
+    /// many rooms: [`Self::archive_readers`] says which sessions really get a room's messages.
     fn subscribed_rooms<'a>(
         &'a self,
         accounts: &'a [&'a str],

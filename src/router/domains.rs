@@ -38,12 +38,12 @@ impl Administrators {
         self.by_domain.general().contains(account)
     }
 
-    /// Whether an account administers the server, or the domain to which `domain` belongs.
+    /// Whether `account` is among the administrators that `Self::of` returns for `domain`.
     pub fn administers(&self, account: &BareJid, domain: &str) -> bool {
         self.of(domain).contains(account)
     }
 
-    /// The administrators of the server, and those of the domain to which `domain` belongs.
+    /// The administrators of the server and of `domain`. A service has those of the domain it belongs to.
     pub fn of(&self, domain: &str) -> &[BareJid] {
         self.by_domain.get(domain)
     }

@@ -237,8 +237,8 @@ const SMALL_HEADER_BYTES: usize = 128;
 /// The point at which the message in an envelope is safe, and may be acknowledged to its sender.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum SafeWhen {
-    /// The receiving node has the message in memory. The envelope's acknowledgement is not awaited, because
-    /// that node might first wait for a client.
+    /// The receiving node has the message in memory. This comes before it acknowledges the envelope, which it
+    /// may do only when a client has the message.
     #[default]
     Received,
     /// The copies of the recipient sessions have the message, as the receiving node has confirmed, with or
@@ -276,8 +276,8 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 
     fn on_copied_within_zone(&self) {
         drop(std::mem::take(&mut *self.transit.lock()));
-        // The receiving node has the message, but is in the same zone as this node. That is safe enough if a
-        // third node sent the message here: that node keeps it until a node outside its own zone has it.
+        // The receiving node has the message, but is in this node's zone. That is enough if the message came
+        // here from a third node, because the third node keeps it until a node outside its own zone has it.
         if self.safe_when == SafeWhen::Received
             && matches!(self.token.of_sender().duty(), Some(Duty::Ack(..)))
         {
@@ -306,12 +306,10 @@ impl EnvelopeObserver for StanzaEnvelopeToken {
 }
 
 impl StanzaEnvelopeToken {
-    /// The token of an envelope that asks for a change of the sender's account.
     pub(super) fn for_change(token: DeliveryToken, is_repeated: bool) -> EnvelopeToken {
         EnvelopeToken::of(Self { token, is_repeated, ..Self::default() })
     }
 
-    /// The token of an envelope whose message the receiving node is to store.
     pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
         Self::with_receipt(token, 0, Transit::default(), receipt, SafeWhen::Processed)
     }

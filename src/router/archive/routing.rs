@@ -49,9 +49,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     /// recipient's sessions might already have got the message with that archive id.
     fn archive_room_message(&self, router: &Router, message: &Stanza, context: RouteContext);
 
-    /// Archives and delivers a message on this node. Called when this node considers itself the
-    /// account's home node. `party` says whose archive the message belongs in, such as the sender's
-    /// or the recipient's.
+    /// Archives and delivers a message on this node. `party` says in which account's archive the message
+    /// belongs. Called when this node considers itself that account's home node.
     fn archive_on_this_node(
         &self,
         router: &Router,

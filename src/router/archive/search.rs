@@ -1,4 +1,4 @@
-//! What the caller of a full text search (XEP-0431) has to know: the field of the query, and its limits.
+//! The form field for a full text search in an archive (XEP-0431), and the limits on the search text.
 
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 

@@ -49,13 +49,13 @@ pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, 
 /// has no such elements.
 ///
 /// # Errors
-/// The error for the sender, if one cannot be removed.
+/// The error to send to the sender, if a forged element cannot be removed.
 pub(crate) fn without_ids_by(
     message: &Stanza,
     is_forged: impl Fn(&Jid) -> bool,
 ) -> Result<Option<Bytes>, StanzaError> {
-    // Search for the name first: the namespace is also that of `<origin-id/>`, which most messages have.
-    // Searching the bytes is safe, because a name cannot be written with character references.
+    // Searches for the name before the namespace, because most messages have an `<origin-id/>` in the same
+    // namespace. A byte search finds every such element, because XML does not allow escapes in names.
     if NAME.find(&message.payload).is_none()
         || ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE))
     {

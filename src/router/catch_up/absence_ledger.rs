@@ -30,11 +30,11 @@ const SLACK_MICROS: u64 = 1_000_000;
 /// links would have been noticed sooner. This is an unmeasured default.
 const UNNOTICED_MICROS_MAX: u64 = 700_000;
 
-/// How long a stream can keep two sessions after their nodes meet again: twice the wait for their merge.
+/// How long a fork can last after its nodes meet again. This is twice the time limit for a merge.
 const UNMERGED_MICROS_MAX: u64 = 10_000_000;
 
-/// While an absence lasts, its stored end is kept at least this far in the future, so that the stored period
-/// is complete if this node dies. The end moves in growing steps, so a week takes about a hundred writes.
+/// While an absence lasts, its stored end is at least this far in the future. If this node dies, the stored
+/// period thus reaches up to its death. The end advances in growing steps: about a hundred writes for a week.
 const LEAD_MICROS: u64 = 2_000_000;
 
 /// Maximum length of `Ledger::absences` and of `Ledger::debts`. The oldest entries are forgotten.
@@ -48,8 +48,8 @@ pub(super) struct Absence {
     pub(super) process: Option<NodeId>,
     pub(super) is_silent: bool,
     pub(super) period: Period,
-    /// This node, and the nodes that were taking copies of its data when the absence began. Emptied once this
-    /// node and `node` have exchanged their lists of absences; only exchanges with others then use the entry.
+    /// This node, and the nodes that were copying its data when the absence began. An empty list means that
+    /// this node and `node` have since compared their absences (see `Ledger::note_compared`).
     pub(super) company: Vec<NodeName>,
     #[serde(skip)]
     pub(super) is_lasting: bool,
@@ -70,8 +70,8 @@ pub(super) struct Debt {
     /// the log records of `node`.
     #[serde(skip)]
     pub(super) is_swept: bool,
-    /// Whether the period is still growing, because the two nodes have just met. They count as apart until
-    /// they know each other's sessions, and which sessions have ended with a node that was lost meanwhile.
+    /// Whether the period is still growing. Two nodes that have just met still count as apart until they know
+    /// each other's sessions. If another node is lost meanwhile, they must also know which sessions ended.
     #[serde(skip)]
     pub(super) is_lasting: bool,
 }
@@ -87,7 +87,7 @@ pub(super) struct Ledger {
 }
 
 impl Absence {
-    /// The period, with the time before it in which stanzas may have been lost.
+    /// The period with an earlier start, because stanzas may have been lost shortly before the absence began.
     pub(super) fn with_margin(&self) -> Period {
         let margin = if self.is_silent { SILENCE_MICROS } else { SLACK_MICROS };
         Period { first: self.period.first.saturating_sub(margin), ..self.period }
@@ -117,7 +117,7 @@ impl Ledger {
         for member in former.others() {
             let id = member.node.id;
             let has_stayed = present.get(id).is_some_and(|same| same.arrival == member.arrival);
-            // while this node stops, it closes its links itself, so only a silent member counts as absent
+            // a node that is stopping closes its own links, so it records an absence only for a silent member
             let is_parting = present.announced_state() == NodeState::Leaving;
             if !has_stayed && (!is_parting || present.is_silent(id)) {
                 self.reopen_periods(now.saturating_sub(unnoticed_micros(id)));
@@ -135,9 +135,9 @@ impl Ledger {
         for (node, period) in self.joint_losses(present, now) {
             self.owe(&node, period, now);
         }
-        // Two nodes that are both serving when they meet act as home nodes before they know each other's
-        // sessions, so they were apart. The absence is noted here, because a node that has started alone
-        // notes none until it has a session or archives a message.
+        // If two nodes are both serving when they meet, each has acted as a home node without knowing the
+        // other's sessions. That counts as being apart. There may be no absence for it yet, because a node
+        // that starts alone records none until it has a session or archives a message. So one begins here.
         let has_served_apart = |member: &ClusterMember| {
             former.is_home_candidate() && member.state != NodeState::Joining
         };
@@ -150,8 +150,8 @@ impl Ledger {
         for absence in self.absences.iter_mut().filter(|absence| absence.is_lasting) {
             let Some(member) = present.named(&absence.node) else { continue };
             absence.is_lasting = false;
-            // The absence ends now, unless its stored end is too far ahead. The clock was then set back, and
-            // that end is kept because messages may have times up to it.
+            // The absence normally ends now. If its stored end is further ahead than `prolong` would put it,
+            // the clock was set back. That end then stays, because messages may have timestamps up to it.
             if absence.period.last <= end_ahead(absence.period, now).saturating_add(SLACK_MICROS) {
                 absence.period.last = now.max(absence.period.first);
             }
@@ -176,9 +176,9 @@ impl Ledger {
         may_owe || !separations.is_empty()
     }
 
-    /// To be called when a node is lost. Extends the periods of separation that have had no round yet, and
-    /// had ended shortly before the node was `last_heard`. The node may still have had adopted sessions that
-    /// were not merged, and the stanzas for these sessions were lost with it.
+    /// To be called when a node is lost. If a split ended shortly before that node was `last_heard`, the node
+    /// may still have had adopted sessions that were not merged. The stanzas for those sessions are lost with
+    /// it. So the split's period starts to grow again, unless its round is already done.
     fn reopen_periods(&mut self, last_heard: u64) {
         for debt in self.debts.iter_mut().filter(|debt| !debt.is_swept) {
             debt.is_lasting |= debt.period.last.saturating_add(UNMERGED_MICROS_MAX) >= last_heard;
@@ -207,7 +207,6 @@ impl Ledger {
         found
     }
 
-    /// Begins an absence of `node`, unless one is still lasting.
     pub(super) fn begin(
         &mut self,
         node: &NodeName,
@@ -242,7 +241,7 @@ impl Ledger {
         }
     }
 
-    /// Records that this node and `node` were apart in `period`, which needs a round. Joins overlapping ones.
+    /// Adds a debt: this node and `node` were apart in `period`. If it overlaps a debt, joins the two.
     pub(super) fn owe(&mut self, node: &NodeName, period: Period, now: u64) {
         let is_lasting = period.last.saturating_add(SLACK_MICROS) >= now;
         let is_same = |debt: &&mut Debt| debt.node == *node && debt.period.overlaps(period);
@@ -256,9 +255,9 @@ impl Ledger {
         }
     }
 
-    /// Records that this node has sent `node` its list of absences, `told`, and has got that node's list. The
-    /// ended absences of `node` are joined into one entry. It is kept until lists are exchanged with each
-    /// third node that was absent then too, because that needs the time since which `node` lacked data.
+    /// Records that this node and `node` have compared their absences; `told` is the list that this node
+    /// sent. Joins the ended absences of `node` into one entry. If a third node was absent at the same time,
+    /// the entry stays until that node is compared too: `apart_since` then needs the start of this absence.
     pub(super) fn note_compared(&mut self, node: &NodeName, told: &Testimony, now: u64) {
         let is_done = |one: &mut Absence| {
             one.node == *node
@@ -273,8 +272,8 @@ impl Ledger {
         self.forget_compared();
     }
 
-    /// Forgets the absences that were already compared with the absent node's own list, except those that
-    /// overlap an absence for which this is still to be done.
+    /// Forgets each absence that was compared with the absent node's own list. Keeps it, though, while it
+    /// overlaps an absence that has not been compared yet.
     pub(super) fn forget_compared(&mut self) {
         let open = self.absences.iter().filter(|one| !one.is_compared());
         let open: Vec<Period> = open.map(|one| one.period).collect();
@@ -290,15 +289,14 @@ impl Ledger {
         }
     }
 
-    /// Removes the periods that have had their round and satisfy `is_paid`. While this node has unreadable
-    /// archive files, they move to `deferred` instead.
+    /// Removes each debt whose round is done and for which `is_paid` returns `true`. If `lacks_files` says
+    /// that this node has unreadable archive files, moves these debts to `deferred` instead.
     pub(super) fn remove_paid(&mut self, lacks_files: bool, is_paid: impl Fn(&Debt) -> bool) {
         self.deferred.extend(self.debts.extract_if(.., |debt| debt.is_swept && is_paid(debt)));
-        // the oldest periods stay, because the unreadable files are more likely to have their messages
+        // drops the newest debts first, because the unreadable files more likely hold messages of older ones
         self.deferred.truncate(if lacks_files { ENTRIES_MAX } else { 0 });
     }
 
-    /// Makes all recorded periods of separation need a round again, also those in `deferred`.
     pub(super) fn owe_again(&mut self) {
         self.debts.append(&mut self.deferred);
         for debt in &mut self.debts {

@@ -1,10 +1,10 @@
 //! Tracks the sessions that hold back new messages after a split, until a round has brought the missed ones.
 //! The hold also ends when no node needs a round, the database is unreachable, or a round is stuck.
 //!
-//! A round releases a session when every node has sent its part of the archives. A hanging disk delays that
-//! by about 6 s, until its node stops being a home node. An unreadable file delays it by about 10 s, until
-//! its node sets the file aside. After 30 s the hold ends with a warning, and the round goes on. If all
-//! keepers of an archive are absent, the hold ends when the session has the live nodes' messages.
+//! A round releases a session once all nodes have sent their records of the session's archives. If a disk
+//! hangs, that takes about 6 s more, until its node stops being a home node. If a file is unreadable, it
+//! takes about 10 s more, until the file is set aside. After 30 s the hold ends with a warning, and the round
+//! goes on. The hold does not wait for absent nodes, even if they are an archive's only keepers.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How long new messages wait for missed ones, so that a hanging disk does not stop all chat. This equals the
-/// deadline of a barrier, and is longer than the log takes to give up an unreadable file.
+/// deadline of a barrier. It is long enough for the log to set an unreadable file aside and go on.
 const HOLD_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -52,15 +52,14 @@ impl Holds {
         self.has_begun.notify_one();
     }
 
-    /// If sessions are holding back new messages for a round, makes `session` do so too.
     pub(super) fn include(&self, session: &Arc<BoundSession>) {
         if let Some(held) = self.held.lock().as_mut() {
             held.add(session);
         }
     }
 
-    /// Waits until sessions begin to hold back messages. Lets them go on when `needless` completes, or after
-    /// `HOLD_TIME_MAX` not counting standstills. Returns early if `begin` is called again meanwhile.
+    /// Waits for the next hold, and ends it when `needless` completes or `HOLD_TIME_MAX` has passed.
+    /// Standstills do not count. If `begin` is called meanwhile, returns without ending the hold.
     pub(super) async fn end_next(&self, standstill: &Standstill, needless: impl Future) {
         self.has_begun.notified().await;
         let Some(since) = self.held.lock().as_ref().map(|held| held.since) else { return };

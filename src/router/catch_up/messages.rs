@@ -1,7 +1,8 @@
 //! Delivers missed messages from an archive to the sessions of this node.
 //!
-//! A message counts as missed if the session does not remember its deduplication id, so a session remembers
-//! up to 8,192 extra ids while a node is absent. A forgotten message comes twice, with the same archive id.
+//! A session has missed a message if it does not remember the message's deduplication id. While a node is
+//! absent, each session therefore remembers up to 8,192 more ids. If it forgets one, the client gets that
+//! message twice, with the same archive id.
 //! If a client has missed more than `[c2s] outbox_bytes_max`, it gets the messages as fast as it reads. If
 //! that takes over 30 s, or the client sleeps, its session ends with `reset`, and it reads the archive.
 
@@ -82,7 +83,8 @@ impl Recipient {
         let age = now_millis().saturating_sub(session.login_millis());
         let login = router.modules.durable.cluster_time_millis().saturating_sub(age);
         let login = login.saturating_mul(1_000);
-        // a client that queries its archive also gets messages from before its login: a query may lack them
+        // A client that queries its archive also gets missed messages from before its login, because its
+        // queries may not have returned them.
         let since = if reads_archive(&session) { 0 } else { login };
         Self { session, since, login, pause_count: AtomicU32::new(0), subscribed: Vec::new() }
     }
@@ -95,8 +97,8 @@ impl Recipient {
             && !known.contains(message.dedup_id.fetched_from(owner.as_str().as_bytes()))
     }
 
-    /// Marks as delivered the messages that were left out because the client has fetched them by a query.
-    /// Otherwise the mailbox or the queue of another session could still bring them, behind later messages.
+    /// The round skips messages that the client has fetched by a query. This marks them as delivered too, so
+    /// that the mailbox or another session's queue cannot bring them again, behind later messages.
     fn note_fetched(&self, owner: &BareJid, page: &PeriodPage) {
         let session = &self.session;
         for dedup_id in page.messages.iter().map(|message| message.dedup_id) {
@@ -108,27 +110,29 @@ impl Recipient {
         }
     }
 
-    /// If the session lacks messages from before its login, waits for running queries, which may bring them.
+    /// Waits for the client's running archive queries if the session lacks messages from before its login.
+    /// The queries may return those messages, and the round then need not send them.
     async fn wait_for_queries(&self, account: &BareJid, page: &PeriodPage) {
         if page.messages.iter().any(|one| one.micros < self.login && self.lacks(account, one)) {
             let _ = timeout(QUERY_TIME_MAX, self.session.wait_for_changes()).await;
         }
     }
 
-    /// Returns the time from which the session gets missed messages of `room`: usually 0, meaning all. It is
-    /// the time of the join if the client never queries archives, or has declined history and got later ones.
+    /// Returns the time from which the session gets missed messages of `room`. Usually that is 0: it gets
+    /// all. It gets only those since its join in two cases: the client never queries archives; or the client
+    /// joined without history, and already has a message that is newer than the oldest missed one.
     async fn due_since(&self, router: &Router, room: &BareJid, page: &PeriodPage) -> u64 {
         let oldest =
             page.messages.iter().filter(|one| self.lacks(room, one)).map(|one| one.micros).min();
         let Some(oldest) = oldest else { return 0 };
         let life = self.login..=router.modules.durable.cluster_time_micros();
         if !reads_archive(&self.session) {
-            // omits messages from before the join: the session cannot tell which ones came as room history
+            // the room's history may have brought any message from before the join, so these are left out
             return room_history::welcomed_at(&self.session, room.as_str(), life);
         }
         let entry = room_history::declined_until(&self.session, room.as_str(), life);
         let Some(entry) = entry.filter(|entry| oldest < *entry) else { return 0 };
-        // reads beyond the round's period, which may have ended before the client entered the room
+        // looks for newer messages up to now, because the client may have joined after the period ended
         let request = (room.clone(), Period { first: oldest.max(self.login), last: u64::MAX });
         let Ok(Some(later)) = read_at_home(router, &request).await else { return entry };
         let has_later = later.page.rest.is_some()
@@ -155,8 +159,8 @@ impl Recipient {
         true
     }
 
-    /// Writes a missed message. If `is_next` is set, the message goes out at once. Otherwise it is sorted
-    /// among the messages that are held back, as long as they fit.
+    /// Writes a missed message. It usually waits among the held-back messages, and is sorted in when the hold
+    /// ends. It goes out at once if the caller sets `is_next`, or if the outbox is full.
     fn write(&self, router: &Router, message: &Stanza, dedup_id: DedupId, is_next: bool) {
         let session = &self.session;
         let bytes = message.write();
@@ -180,8 +184,8 @@ pub(super) fn reads_archive(session: &BoundSession) -> bool {
     session.row().flags & READS_ARCHIVE != 0
 }
 
-/// If `request` asks the account's archive for messages after a given one, the client already has that one.
-/// Returns the deduplication id with which the session records this fact.
+/// A client that queries its account's archive for the messages after X already has X. If `request` is such a
+/// query, returns the id under which the session notes that the client has fetched X.
 pub(super) fn id_before_query(session: &BoundSession, request: &Stanza) -> Option<DedupId> {
     let elements = request.elements().ok()?;
     let query = elements.first().filter(|child| child.is("query", MAM))?;
@@ -205,7 +209,6 @@ pub(super) fn rooms_of(router: &Router, session: &BoundSession) -> Vec<BareJid> 
     rooms
 }
 
-/// Returns the rooms to which each account of `sessions` is subscribed.
 pub(super) async fn subscriptions(
     router: &Router,
     sessions: &[Arc<BoundSession>],
@@ -271,8 +274,8 @@ async fn read_at_home(
     }
 }
 
-/// Writes to each of `recipients` the messages that it lacks from the archive of `owner`, ahead of those that
-/// it holds back. Returns how much of the archive was read; after a failure, [`Coverage::Partial`].
+/// Reads `period` from the archive of `owner`, and gives each recipient the messages that it lacks. Returns
+/// how completely the archive was read: [`Coverage::Partial`] after a failure.
 pub(super) async fn deliver(
     router: &Router,
     owner: &BareJid,
@@ -311,7 +314,8 @@ pub(super) async fn deliver(
                 Ok(true) => continue,
                 Err(_) => return Coverage::Partial,
             }
-            // if the queue may overflow, missed messages that are older than all held ones go out at once
+            // Missed messages normally wait among the held-back ones. If the outbox might overflow, those
+            // that are older than every held-back message go out at once.
             let outbox = session.outbox();
             let ahead_until = if is_long || outbox.counted_bytes() > outbox.bytes_max() / 4 {
                 session.holds().oldest_held_micros(owner.as_str()).unwrap_or(u64::MAX)

@@ -5,15 +5,15 @@
 //! 2. They ask the oldest member to lead a round. First, all nodes store and deliver the messages in transit.
 //! 3. Each node then reads the archives and rosters of its sessions for the period, and gives each
 //!    session what it has not had (`sweep`, `messages`, `rosters`, `settings`).
-//! 4. The period stays on the two disks until a round has ended with the members that it began with. A
-//!    repeated round delivers no message again, because sessions know the ids.
-//! 5. A node that has set an unreadable archive file aside keeps the period. It asks for another round when
-//!    it can read that file again.
+//! 4. Both nodes keep the period on disk until a round completes without a change of membership. Repeating a
+//!    round is harmless, because sessions drop the messages whose ids they know.
+//! 5. If a node cannot read an archive file, the round goes on without that file. The node keeps the period,
+//!    and asks for another round when it can read the file again.
 //!
-//! A round cannot restore the order. A node does not wait for a silent one: if it were the only node left, it
-//! would serve no client. So a message that the other side has confirmed can arrive behind later messages of
-//! its sender. A round can bring only stored messages: if a message is in no archive, and one device of the
-//! account has taken it, the other devices miss it.
+//! A round cannot restore the order of messages. Nodes go on delivering while another node is silent, because
+//! otherwise the last node left would serve no client. So a message that the other side has confirmed can
+//! arrive after later messages of its sender. Also, a round brings only stored messages: if a message is in
+//! no archive, and one device of the account has taken it, the other devices miss it.
 //!
 //! | data | what a round gives a session |
 //! |---|---|
@@ -105,7 +105,7 @@ const RESTORED: Service<NodeId, ()> =
 /// Deadline for one request to a node to catch its sessions up. The next request does what is left.
 const PASS_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// How many times one attempt at a round asks the nodes to catch up. The limit lets other periods be served.
+/// A round fails after this many `SWEEP` requests to each node, so that other periods get their turn.
 const PASSES_MAX: usize = 8;
 
 /// How long a round waits for the disks before it is tried again. This is an unmeasured default.
@@ -134,7 +134,6 @@ struct Round {
     members: Vec<NodeId>,
 }
 
-/// The latest round that this node has led.
 #[derive(Debug)]
 struct LedRound {
     round: Round,
@@ -200,7 +199,7 @@ impl CatchUp {
         settings::serve(&self.router);
     }
 
-    /// Must be called in order with the events of the cluster.
+    /// Notes a change of membership. Must be called in order with the other events of the cluster.
     pub(crate) fn members_changed(&self, members: &Arc<ClusterMembers>) {
         let returned = self.separations.note_members(members);
         if returned.is_empty() {
@@ -219,7 +218,8 @@ impl CatchUp {
         self.separations.take_over_absences()
     }
 
-    /// Waits until the sessions of all members have got what this node stored during the `former` absences.
+    /// Requests rounds for the time in which this node ran apart under its former name, and waits for them.
+    /// After that, the sessions of all members have the messages that this node stored in that time.
     pub async fn make_up_for(&self, former: &FormerAbsences) {
         let members = self.modules.cluster.members();
         self.separations.owe_former(former, |node| members.named(node).is_some());
@@ -267,7 +267,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether this is the only node. No round can come then, so sessions need not remember their messages.
+    /// Whether this is the only node, so that no round can come. Sessions then need not remember message ids.
     pub fn is_needless(&self) -> bool {
         self.separations.is_only_node.load(Ordering::Relaxed)
     }
@@ -321,8 +321,8 @@ impl CatchUp {
         );
     }
 
-    /// Brings the missed messages to the sessions that the latest request to catch up has skipped. Otherwise
-    /// they would wait for the next request, which a slow disk on any node can delay. Never returns.
+    /// Delivers missed messages to the sessions that the last `SWEEP` request left waiting. Otherwise they
+    /// would wait for the next `SWEEP`, which a slow disk on any node can delay. Never returns.
     async fn serve_rest(&self) {
         loop {
             sleep(REST_PAUSE).await;
@@ -404,7 +404,7 @@ impl CatchUp {
         if latest.as_ref().is_some_and(|led| led.is_done && led.round.period.includes(asked)) {
             return true;
         }
-        // widens the period: other nodes may have other times for this separation, or know a later one
+        // asks the other nodes too: their times for this split may differ, or they may know of a later split
         let answers = self.modules.cluster.call_all(OPEN, &()).await;
         let open = answers.into_iter().filter_map(|(_, answer)| answer.ok().flatten());
         let period = latest_period(open.chain([asked])).unwrap_or(asked);
@@ -460,19 +460,20 @@ impl CatchUp {
         if round.members != self.member_ids() {
             return false;
         }
-        // sessions usually begin to hold back when nodes reconnect, but this node may have started later
+        // the hold usually began when the nodes reconnected, but this node may have started after that
         if self.held_for.swap(round.number, Ordering::Relaxed) != round.number {
             self.hold_messages();
         }
         // waits for messages in transit: they would count as missed, and overtake those that are held back
         self.modules.cluster.barrier().await;
         self.router.adoption.absences.wait_for_reports().await;
-        // a round ends all holding back that began before `begin`, so it must fail if a later split needs one
+        // This round will release every session that began to hold back before `begin`. If there has been a
+        // later split, those sessions must wait for its messages too, so this round fails.
         let begin = Instant::now();
         if self.separations.open_period().await.is_some_and(|open| open.last > round.period.last) {
             return false;
         }
-        // does not wait for the other side's rows if this node's disk hangs, because it could not store them
+        // if this node's disk hangs, it cannot store the other side's rows, so it does not wait for them
         let is_ready = timeout(STORE_TIME_MAX, self.router.archive().flush()).await.is_ok()
             && (self.modules.durable.slow_commit().is_some()
                 || self.modules.offline.wait_for_sync().await);

@@ -1,10 +1,10 @@
 //! Records, as a [`RoomFact`] in the session, whether a client wants a room's messages from before it
 //! entered. If the session has forgotten the fact, a round gives its client all messages.
 //!
-//! A message from before the client entered can arrive behind later messages. The later messages cannot wait,
-//! because the client may query the archive only after them, or never. Nor can the round omit the old
-//! message: a client queries only back to its last message, which may have come from a side of the split that
-//! lacked the old one.
+//! A round can thus deliver a message from before the client's join after newer messages. Holding the newer
+//! ones back is no solution, because the client may query the archive only later, or never. Omitting the old
+//! message would lose it: a client queries only for what follows its latest message, and that message may
+//! have come from a side of the split that lacked the old one.
 
 use std::ops::RangeInclusive;
 
@@ -37,7 +37,7 @@ pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_mill
         session.note_seen(RoomFact::HistoryWanted.id(room));
     } else if !session.dedup_window().contains(RoomFact::HistoryWanted.id(room)) {
         session.note_seen(RoomFact::HistoryDeclined.id(room));
-        // only the first join sets the time, because the client must get all messages since then
+        // a repeated join must not move the time, because the client needs all messages since its first join
         let has_entered =
             session.sent_presence().directed_to.iter().any(|to| to.bare_str() == room);
         if !has_entered && !session.stream.is_resending() {
@@ -46,9 +46,9 @@ pub(super) fn note(session: &BoundSession, room: &str, stanza: &Stanza, now_mill
     }
 }
 
-/// Returns when the client joined `room` without history; `None` if it has not, or has also asked for earlier
-/// messages. `life` is the time from the client's login until now. If the time of the join is unknown,
-/// returns the login time. All times are in microseconds of cluster time.
+/// If the client has joined `room` without history, and has never asked it for earlier messages, returns the
+/// time of the join. Otherwise returns `None`. `life` runs from the client's login until now; if the time of
+/// the join is unknown, the login counts as the join. All times are in microseconds of cluster time.
 pub(super) fn declined_until(
     session: &BoundSession,
     room: &str,
@@ -63,7 +63,6 @@ pub(super) fn declined_until(
     Some(latest_time(known.values_of(RoomFact::EnteredAt, room), life))
 }
 
-/// Notes the time at which `room` confirmed that `session` has joined.
 pub(super) fn note_welcome(session: &BoundSession, room: &str, now_millis: u64) {
     // rounded up, because the history may have a message of the same millisecond
     session.note_seen(RoomFact::WelcomedAt(now_millis + 1).id(room));

@@ -1,6 +1,6 @@
-//! Sends roster pushes for changes that have not reached this node's sessions: the changes in a round's
-//! period, and those whose rows arrive by anti-entropy. The account's home node sends the pushes, in order
-//! with the other changes of the account, once it has the same rows as this node.
+//! Sends the roster pushes that this node's sessions have missed. This happens in a round, and when changed
+//! rows arrive by anti-entropy. This node asks the account's home node to send the pushes, so that they stay
+//! in order with the account's other changes. The home node does so once both nodes have the same rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,8 +76,8 @@ fn push_arrived(router: Arc<Router>, keys: &[Vec<u8>], is_item: bool) {
                     (BareJid::parse(account), BareJid::parse(contact))
             {
                 if !is_item {
-                    // The subscription may have ended on the other side of the split, which could not send
-                    // unavailable presence for this node's sessions.
+                    // The other side of the split may have ended this subscription. It did not know this
+                    // node's sessions, so it could not tell the contact that they are unavailable.
                     for session in router.modules.sessions.local_sessions(&account) {
                         router.presence.hide_from(&session, &[contact.clone().into()]);
                     }
@@ -136,7 +136,7 @@ async fn missed_in(
     Ok(LateContacts { account: account.clone(), contacts })
 }
 
-/// Drops the contacts that are up to date in all of `sessions`. Keeps a contact that cannot be read.
+/// Removes from `contacts` those whose current state all `sessions` already have. Unreadable contacts stay.
 fn remove_shown(
     modules: &Modules,
     account: &BareJid,

@@ -17,7 +17,7 @@ use crate::Router;
 use crate::archive::period::Period;
 use crate::extension::Effect;
 
-/// Asks an account's home node to push the settings changed in a period. The answer is `true` if it has.
+/// Asks an account's home node to push the settings that changed in a period. It answers `true` on success.
 pub(super) const PUSH_SETTINGS: Service<(BareJid, Period), bool> =
     Service::new(149, "late changes of settings", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
@@ -63,7 +63,7 @@ pub(super) async fn hide_sessions(
     let rows = modules.durable.load(account.as_str()).await?;
     let millis = period.first / 1_000..=period.last / 1_000;
     let mut contacts = Vec::new();
-    // needed only with a database: otherwise `rosters` hides the sessions when the changed rows arrive
+    // without a database, `rosters::push_arrived` hides the sessions when the changed subscriptions arrive
     if modules.durable.is_in_database() {
         contacts.extend(rows.changed_in(&SUBSCRIPTIONS, &millis)?.into_iter().map(Jid::from));
     }
@@ -76,7 +76,6 @@ pub(super) async fn hide_sessions(
     Ok(())
 }
 
-/// Has the home node push the settings that `account` has changed in `period`. Returns whether that is done.
 pub(super) async fn push_changed(router: &Router, account: &BareJid, period: Period) -> bool {
     let Ok(pushes) = pushes_of(router, account, period).await else { return false };
     let request = (account.clone(), period);

@@ -52,7 +52,7 @@ pub(super) struct Separations {
     has_worked: AtomicBool,
     /// Whether this node had another name when it saved `ledger`: see [`Self::take_over_absences`].
     has_former_name: AtomicBool,
-    /// How many unreadable archive files had become readable at the last check. A change repeats all rounds.
+    /// The log's count of restored archive files, as `tend` last saw it. If it changes, all rounds run again.
     restored_count: AtomicUsize,
     pub(super) is_only_node: AtomicBool,
     has_changed: Notify,
@@ -61,7 +61,7 @@ pub(super) struct Separations {
     comparisons: Notify,
 }
 
-/// The times in which a node ran without others under its former name, which another node has taken since.
+/// The absences that this node recorded under its former name. Another node has that name now.
 #[derive(Debug)]
 pub struct FormerAbsences {
     absences: Vec<Absence>,
@@ -129,15 +129,15 @@ impl Separations {
         self.comparisons.notify_waiters();
     }
 
-    /// Returns the times in which this node ran without others, for another node to compare with its own.
-    /// After a standstill, first waits for a stable membership, because some losses may be undetected.
+    /// Returns this node's absences, for another node to compare with its own. After a standstill, this node
+    /// may not have noticed all lost nodes yet, so it first waits until the membership is stable.
     async fn testimony(&self) -> Testimony {
         self.modules.cluster.standstill.settled().await;
         let node = self.modules.cluster.me().name.clone();
         Testimony { node, absences: self.ledger.lock().absences.clone() }
     }
 
-    /// Notes a change of membership. Returns the nodes that have just arrived if a round may be needed.
+    /// Notes a change of membership. If a round may be needed, returns the nodes that have joined; else none.
     pub(super) fn note_members(&self, present: &Arc<ClusterMembers>) -> Vec<NodeId> {
         let now = self.modules.cluster_micros();
         let unnoticed = |node| {
@@ -153,8 +153,9 @@ impl Separations {
         let mut arrived = Vec::from_iter(arrived.map(|one| one.node.id));
         if !arrived.is_empty() && self.has_former_name.load(Ordering::Relaxed) {
             self.change(Ledger::owe_again);
-            // The other nodes have noted no absence under this node's new name. Announcing an unknown node id
-            // makes their sessions hold back anyway, so that this node's offline messages wait for the round.
+            // Other nodes have no absence recorded under this node's new name, so they expect no round. But
+            // their sessions must hold back, so that this node's offline messages wait for the round. A node
+            // starts a hold when `MEETING` names a node that it does not know, so a dummy id is added.
             arrived.push(NodeId::default());
         } else if !may_owe {
             arrived.clear();
@@ -162,7 +163,8 @@ impl Separations {
         arrived
     }
 
-    /// Notes that another node has reconnected to `nodes`. Returns whether one of them is new to this node.
+    /// Notes that another node has reconnected to `nodes`. Returns whether any of them is neither a member
+    /// here nor was announced before.
     pub(super) fn note_announced(&self, nodes: &[NodeId]) -> bool {
         let members = self.members.lock();
         let mut announced = self.announced.lock();
@@ -186,7 +188,7 @@ impl Separations {
         }
     }
 
-    /// Like [`Self::note_work`], when this node takes over a stream. Does nothing if no node is missing.
+    /// Called when this node takes over a stream. Calls [`Self::note_work`], but only if a node is missing.
     pub(super) fn note_successor(&self) {
         if !self.has_worked.load(Ordering::Relaxed)
             && !absent_nodes(&self.modules.cluster).is_empty()
@@ -195,8 +197,8 @@ impl Separations {
         }
     }
 
-    /// Returns the absences that this node has noted under its former name. Other nodes have no matching
-    /// record, so the time in which this node was alone is at once marked as needing a round.
+    /// Returns the absences that this node recorded under its former name. No comparison with other nodes
+    /// would reveal this separation, as they have no matching record. So the debt for it is added here.
     pub(super) fn take_over_absences(&self) -> FormerAbsences {
         self.has_former_name.store(true, Ordering::Relaxed);
         let mut absences = self.ledger.lock().absences.clone();
@@ -206,7 +208,8 @@ impl Separations {
         former
     }
 
-    /// Marks as needing a round the time since this node lost the last node that `is_other_side` selects.
+    /// Adds a debt for the time in which this node, under its former name, was apart from all nodes that
+    /// `is_other_side` selects. That time begins when it lost the last of them.
     pub(super) fn owe_former(
         &self,
         former: &FormerAbsences,
@@ -237,7 +240,6 @@ impl Separations {
         }
     }
 
-    /// Waits until there is a period of separation on which sessions have to catch up, and returns it.
     pub(super) async fn next_period(&self) -> Period {
         loop {
             if let Some(period) = self.open_period().await {
@@ -292,7 +294,7 @@ impl Separations {
         });
     }
 
-    /// Updates and saves `ledger` until the process ends. Saving has its own loop, as the disk may hang.
+    /// Keeps `ledger` current and saves it. Never returns. Two loops, so that a hanging disk stops no update.
     pub(super) async fn keep(self: &Arc<Self>) {
         let is_due = Notify::new();
         let tend = async {
@@ -309,7 +311,7 @@ impl Separations {
         };
         let saved = self.ledger.lock().clone();
         if !self.lacks_files() {
-            // repeats all rounds: the last process may have stopped just after a file became readable again
+            // a file may have become readable just before the restart, too late for its rounds to be repeated
             self.ledger.lock().owe_again();
         }
         tokio::join!(tend, self.save(saved, &is_due));

@@ -28,7 +28,7 @@ const READING_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct Sweep {
     period: Period,
-    /// The round ends the holding back of messages only where that began before this time.
+    /// The round releases only the sessions that began to hold back messages before this time.
     pub(super) begin: Instant,
     /// The sessions that have yet to catch up. If one of them leaves this node, all nodes must go through
     /// their sessions again, because its stream may continue on a node that has already finished.
@@ -38,7 +38,7 @@ pub(super) struct Sweep {
     corrected: BTreeSet<SessionNumber>,
 }
 
-/// Whether `session` is the only session of its stream, and so knows all that its client has got.
+/// Whether `session` is the only session of its stream. Only then does it know all that its client has got.
 fn is_settled(router: &Router, session: &BoundSession) -> bool {
     let sessions = &router.modules.sessions;
     // reads the table directly, because `SessionRegistry::of` shows only the latest session of an address
@@ -46,7 +46,7 @@ fn is_settled(router: &Router, session: &BoundSession) -> bool {
     sessions.local(session.number).is_some()
         && !session.stream.is_handed_over()
         && !session.stream.is_in_handover()
-        // checks the rows too, because a successor has a row before its handover begins
+        // a second row for the address can be a successor whose handover has not begun yet
         && rows.iter().any(|entry| entry.owner == router.me() && entry.number == session.number)
         && rows.iter().filter(|entry| *entry.row.jid == *session.jid.as_str()).count() == 1
 }
@@ -64,7 +64,7 @@ impl Sweep {
         mut sessions: Vec<Arc<BoundSession>>,
     ) -> Vec<Arc<BoundSession>> {
         for served in sessions.extract_if(.., |session| self.done.contains(&session.number)) {
-            // the session has caught up, but a merge since then may have made it hold back messages again
+            // this session has already caught up, but a later merge may have started a new hold
             served.holds().end_round_hold(self.begin);
         }
         self.due.extend(sessions.iter().map(|session| session.number));
@@ -87,7 +87,7 @@ impl Sweep {
             subscribed.retain(|one| !rooms.contains(&one.room));
             rooms.extend(subscribed.iter().map(|one| one.room.clone()));
             progress.insert(session.number, (rooms.len() + 1, Coverage::Whole));
-            // `false` sorts the rooms' archives before the accounts', because many sessions wait for a room
+            // the `false` in the key makes rooms come before accounts, because many sessions wait for a room
             let owners = rooms.into_iter().map(|room| (false, room));
             let mut recipient = Recipient::new(router, session);
             recipient.subscribed = subscribed;
@@ -142,9 +142,11 @@ impl Sweep {
         is_complete
     }
 
-    /// Returns whether `session` is ready for `correct_states`: usually, when it has all missed messages. If
-    /// a disk hangs, it is ready when its wait for them has timed out. If it lacks only messages of absent
-    /// nodes, it is ready at once, and stops holding back new ones. In these two cases it stays in `due`.
+    /// Returns whether `session` is ready for `correct_states`. Usually it is ready once it has all missed
+    /// messages. In two cases it is ready without them, and stays in `due`:
+    ///
+    /// - A live node has not sent its records, and the session has stopped waiting for them.
+    /// - The archive's keepers are absent. The session then stops holding back new messages at once.
     fn finish(&mut self, router: &Router, session: &BoundSession, coverage: Coverage) -> bool {
         let is_ready = match coverage {
             Coverage::Whole => true,
@@ -172,7 +174,7 @@ impl Sweep {
     }
 }
 
-/// Updates the contacts, presence, occupants and published items of `sessions`. `false` after a failure.
+/// Updates the contacts, presence, occupants and published items of `sessions`. Returns `false` on failure.
 async fn correct_states(
     router: &Arc<Router>,
     period: Period,
@@ -181,8 +183,8 @@ async fn correct_states(
     let Some(separation) = router.presence.correct(period, sessions.clone()).await else {
         return false;
     };
-    // If only a node without clients was away, changed contacts are pushed when their rows arrive. With a
-    // database no rows arrive, so the rosters of all sessions are checked.
+    // If only a node without clients was away, `separation` omits most sessions: they get their pushes when
+    // the changed rows arrive by anti-entropy. With a database no rows arrive, so every roster is checked.
     let doubtful =
         if router.modules.durable.is_in_database() { &sessions } else { &separation.sessions };
     let rosters: BTreeSet<BareJid> = doubtful.iter().map(|session| session.jid.bare()).collect();
@@ -207,12 +209,13 @@ async fn push_changes(
             && let Some((account, sessions)) = accounts.pop_first()
         {
             let router = Arc::clone(router);
-            // uses only `sessions`, not the session table: a stream may have moved to a node that is done
+            // Reads the flags from `sessions`, not from the session table. A stream may have moved to a node
+            // that has finished its pass, and must still get its pushes.
             let lacks = |flag: u8| sessions.iter().all(|session| session.row().flags & flag == 0);
             let has_roster = lacks(INTERESTED) || !doubtful_rosters.contains(&account);
             let has_settings = lacks(BLOCKING);
-            // A session that continues another one also gets the changes after the period. Before the merge,
-            // pushes may have gone to the stream's other session, which passes on only messages.
+            // A resumed or adopted session also gets the changes made after the period. Until the merge,
+            // their pushes may have gone to the stream's other session, and a merge passes on only messages.
             let changed =
                 if lacks(CONTINUED) { period } else { Period { last: u64::MAX, ..period } };
             pushing.spawn(async move {
@@ -227,22 +230,23 @@ async fn push_changes(
     }
 }
 
-/// Delivers the missed messages from the archive of `owner`. Returns the recipients, or none if their account
-/// cannot be checked, and how much of the archive they have got.
+/// Delivers the missed messages from the archive of `owner`. Returns `recipients`, and how completely the
+/// archive was read. Returns no recipients if `owner` is an account that cannot be read.
 async fn catch_up(
     router: Arc<Router>,
     owner: BareJid,
     period: Period,
     recipients: Vec<Arc<Recipient>>,
 ) -> (Vec<Arc<Recipient>>, Coverage) {
-    // if the disk hangs, `prepare` has not waited for the other side's rows, so the account may be unreadable
+    // `CatchUp::prepare` does not wait for the other side's rows while this node's disk hangs. So the account
+    // may still be unreadable here.
     if router.modules.durable.slow_commit().is_some()
         && router.modules.serves(owner.domain())
         && router.modules.accounts.load_credentials(&owner).await.is_err()
     {
         return (Vec::new(), Coverage::Partial);
     }
-    // closes sessions of a removed or disabled account now, or they would fetch the mailbox next
+    // If the account was removed or disabled, its sessions must close before `finish` gives them the mailbox.
     for recipient in &recipients {
         let session = &recipient.session;
         if session.jid.bare() == owner && router.removal.close_if_revoked(session).await.is_err() {

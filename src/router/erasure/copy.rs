@@ -44,8 +44,8 @@ pub struct TextCopy {
 }
 
 impl TextCopy {
-    /// Describes a text without its stanza, from the chat of the account `owner` with `party`. If `party` is
-    /// `None`, `owner` is the room that the text is from.
+    /// Describes a text that is kept without its stanza. For a chat, `owner` is the account and `party` is
+    /// the other address. For a room's message, `owner` is the room and `party` is `None`.
     pub fn of_text(owner: &str, party: Option<&str>, archive_id: Option<&str>) -> Self {
         let copy = Self {
             owner: owner.into(),
@@ -128,7 +128,7 @@ impl TextCopy {
         })
     }
 
-    /// Describes a message by its attributes and `children`. The caller sets the result's `message`.
+    /// Describes `message`, whose child elements are `children`. Leaves the field `message` for the caller.
     fn of_children(account: &str, message: &Stanza, children: &[impl Inspect]) -> Option<Self> {
         let Kind::Message(kind) = message.kind else { return None };
         let is_of_room = kind == MessageType::Groupchat;
@@ -174,8 +174,9 @@ impl TextCopy {
         Self { micros: self.micros.or(Some(micros)), ..self }
     }
 
-    /// Sets when this node began to keep the text, in microseconds. If the message's own time is unknown, an
-    /// `Erasure` that arrived before then deletes the text only if their ids match.
+    /// Sets when this node began to keep the text, in microseconds. This matters only if the message's time
+    /// is unknown. The text then counts as newer than any `Erasure` that arrived earlier, and such an
+    /// `Erasure` deletes it only by its id.
     #[must_use]
     pub fn kept_since(self, kept_micros: u64) -> Self {
         Self { kept_micros, ..self }

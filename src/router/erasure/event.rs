@@ -32,7 +32,7 @@ pub struct Erasure {
 pub enum Scope {
     /// One message and its corrections. The archive or room has already replaced it by a placeholder.
     Message(ErasedMessage),
-    /// The chat message to which a retraction refers, if no archive has found that message.
+    /// The chat message that this retraction names. Used if the message was not found in an archive.
     Retracted(Retraction),
     /// The chats of an account, delivered or not, and its own copies of the messages of rooms.
     Conversations {
@@ -85,8 +85,8 @@ impl Heard {
                     && micros < *before_micros
                     && is_with(copy, with)
             }),
-            // Keeps a chat message whose time is unknown. An account's removal can be announced more than
-            // once, so the message might belong to a new account of the same name.
+            // A chat message whose time is unknown is not deleted. It might belong to a new account of the
+            // same name, because the old account's removal can be announced again later.
             Scope::Owner => each(&|copy| copy.is_of_room || copy.micros.is_some()),
         }
     }
@@ -176,8 +176,8 @@ impl ErasureSet {
         self.0.contains_key(owner)
     }
 
-    /// A quick test without parsing. Returns `false` if [`Self::select`] would certainly not delete the text
-    /// of `owner` in the XML or JSON `bytes`.
+    /// A quick test that parses nothing. `bytes` is XML or JSON with a text of `owner`. Returns `false` if
+    /// [`Self::select`] would certainly keep that text.
     pub fn may_select(&self, owner: &str, bytes: &[u8]) -> bool {
         let may = |heard: &Arc<Heard>| match &heard.erasure.scope {
             Scope::Message(message) => message.may_be_in(bytes),
@@ -191,7 +191,7 @@ impl ErasureSet {
     pub(super) fn describe(&self, account: &str, message: Stanza) -> Option<TextCopy> {
         let needs_children = |erasure: &Erasure| match &erasure.scope {
             Scope::Message(erased) => erased.needs_children_of(&message),
-            // `RetractionSearch` parses messages itself, so children are needed only to follow corrections
+            // only the search for corrections needs the children: `RetractionSearch` does its own parsing
             Scope::Retracted(_) => ["replace", "origin-id"]
                 .iter()
                 .any(|name| memchr::memmem::find(&message.payload, name.as_bytes()).is_some()),

@@ -44,7 +44,7 @@ fn is_short(id: &str) -> bool {
 }
 
 impl Author {
-    /// The sender of a message with these children. `is_occupant` says that `from` is an address in a room.
+    /// Returns the author of `message`. `is_occupant` says that its `from` is an address in a room.
     pub fn read(message: &Stanza, children: &[impl Inspect], is_occupant: bool) -> Self {
         let Some(from) = &message.from else { return Self::default() };
         let occupant = is_occupant.then(|| Occupant {

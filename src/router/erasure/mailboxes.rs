@@ -42,9 +42,9 @@ impl ErasureListener for Mailboxes {
 }
 
 impl Erasures {
-    /// Call this when the messages `stored` have entered the mailbox of `account`. For each retraction among
-    /// them, removes the retracted message from the mailbox, even if a session has put it there long after
-    /// the retraction. Also removes a room's event if its message was erased while the event was in transit.
+    /// Call this after the messages `stored` have entered the mailbox of `account`. If one is a retraction,
+    /// the retracted message is removed from the mailbox, even if it entered long after the retraction was
+    /// sent. If one is a room's event whose message was erased in the meantime, that event is removed.
     pub(crate) fn note_stored<'a>(
         &self,
         account: &BareJid,
@@ -81,7 +81,7 @@ impl Erasures {
 }
 
 /// Describes the message inside a room's event. If the message's time is unknown, it might be newer than the
-/// recent orders to delete texts, so it is marked to be deleted only if an order has its id.
+/// recent erasures. So it is treated as newer, and only an erasure that has its id deletes it.
 fn late_event(account: &BareJid, stanza: Bytes) -> Option<TextCopy> {
     let copy = TextCopy::of_delivery(account.as_str(), stanza)?;
     copy.is_of_room.then(|| copy.kept_since(u64::MAX))

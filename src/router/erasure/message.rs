@@ -23,7 +23,7 @@ pub struct ErasedMessage {
 }
 
 impl ErasedMessage {
-    /// Describes `message`, still without its archive ids. For `is_occupant`, see [`Author::read`].
+    /// Describes `message`, without archive ids. `is_occupant` says that its `from` is an address in a room.
     pub fn of(message: &Stanza, is_occupant: bool) -> Self {
         let children = message.elements().unwrap_or_default();
         let MessageFacts { author, names, text_hash, .. } =
@@ -31,7 +31,8 @@ impl ErasedMessage {
         Self { archive_ids: Vec::new(), author, names, text_hash }
     }
 
-    /// Describes the room message with the stanza id `id`, assuming that the sender of `retraction` wrote it.
+    /// Describes a retracted message of which its room knows only the stanza id `id`. The sender of
+    /// `retraction` is taken to be the author.
     pub fn named_by(retraction: &Stanza, id: String) -> Self {
         Self { archive_ids: vec![id], author: Self::of(retraction, true).author, ..Self::default() }
     }
@@ -49,7 +50,8 @@ impl ErasedMessage {
         Self { names, ..self }
     }
 
-    /// Whether the message was in an archive. A room without an archive gives ids of another form.
+    /// Whether the message was archived, judging by its stanza ids. Ids from a room without an archive have
+    /// a different format.
     pub fn was_archived(&self) -> bool {
         self.archive_ids.iter().any(|id| id.parse::<ArchiveId>().is_ok())
     }
@@ -66,13 +68,13 @@ impl ErasedMessage {
         self.may_be_named_in(bytes) || memmem::find(bytes, b"groupchat").is_none()
     }
 
-    /// `false` if [`Self::select`] can judge `message` without its children.
+    /// Whether the children of `message` must be parsed for [`Self::select`], or its attributes are enough.
     pub(super) fn needs_children_of(&self, message: &Stanza) -> bool {
         message.id.as_deref().is_none_or(|id| self.names.iter().any(|name| name == id))
             || [&message.payload, &message.extra].iter().any(|xml| self.may_be_named_in(xml))
     }
 
-    /// `false` if the XML `bytes` have none of this message's ids, and no correction.
+    /// Whether the XML `bytes` might contain a correction, or one of this message's ids. Does not parse them.
     fn may_be_named_in(&self, bytes: &[u8]) -> bool {
         let has = |word: &str| memmem::find(bytes, word.as_bytes()).is_some();
         let is_plain =
@@ -90,8 +92,8 @@ impl ErasedMessage {
         selected
     }
 
-    /// Marks those `copies` that are the message or one of its corrections. One that no archive id or
-    /// deduplication id identifies is marked only if `is_older` says that it precedes the order to delete.
+    /// Says which `copies` are the message or its corrections. A matching archive id or deduplication id is
+    /// enough. Other matches count only if `is_older` says that the copy predates the erasure.
     pub(super) fn select_with(
         &self,
         copies: &[&TextCopy],
@@ -104,7 +106,7 @@ impl ErasedMessage {
             selected[at] = true;
         }
         if self.names.is_empty() && !self.was_archived() {
-            // the ids to which corrections refer are unknown, so they are taken from the selected copies
+            // only the message's stanza id is known, so its corrections are found through the selected copies
             add_versions(copies, &mut selected);
         }
         let first = selected.iter().position(|is_selected| *is_selected).unwrap_or(0);
@@ -136,16 +138,16 @@ impl ErasedMessage {
         self.archive_ids.iter().any(|id| id.parse().is_ok_and(is_same))
     }
 
-    /// Whether `copy` has another author than the retraction. This is checked here because a room without an
-    /// archive might no longer know who wrote the retracted message.
+    /// Whether `copy` was not written by the sender of the retraction. A room without an archive may have
+    /// forgotten who wrote the message, so it cannot always check this itself.
     fn is_of_another(&self, copy: &TextCopy) -> bool {
         let is_unchecked = !self.was_archived() && self.author != Author::default();
         is_unchecked && copy.facts.as_ref().is_some_and(|it| !it.author.matches(&self.author))
     }
 
-    /// Whether a copy without an archive id looks like this message. If the copy is only a text, only the
-    /// sender must match. If it is a stanza, the author, the text and one of its ids must match; or only
-    /// author and text, if it has no id at all, not even a deduplication id.
+    /// Whether `copy` has no archive id, but looks like this message. A stanza must have the same author, the
+    /// same text, and an id in common. If it has no id at all, not even a deduplication id, author and text
+    /// are enough. For a text that is kept without its stanza, only the sender is compared.
     fn may_be(&self, copy: &TextCopy) -> bool {
         copy.archive_id.is_none()
             && copy.facts.as_ref().map_or(
