@@ -189,13 +189,14 @@ impl RoomHandler<'_> {
             Some(occupant) => occupant.role,
             None => Role::initial(affiliation, self.state.stored.settings.is_moderated),
         };
-        // keeps the reason only if the sender may send private messages: even an uninvited user can decline
+        // Any user can decline, even without an invitation, so the reason could serve as a private message.
+        // It is dropped unless the sender may send those.
         let reason = reason(decline)?.filter(|_| self.check_private(role).is_ok());
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;
         // `to` is the inviter's real address, or the inviter's address in the room
         let account = to.bare();
-        // a user who lacks the password must not be able to send text to a nickname in the room
+        // drops the reason if it goes to a nickname in the room, and the sender lacks the room's password
         let reason = reason.filter(|_| account != self.state.jid || self.may_read_room());
         let inviter = match account == self.state.jid {
             true => self.state.occupant_by_nick(to.resource().unwrap_or_default()),
@@ -248,9 +249,8 @@ impl RoomHandler<'_> {
         self.send(recipients, &self.with_request_id(message));
     }
 
-    /// Announces the new affiliation of an account that is not in the room (§9). Only occupants who
-    /// may see real addresses are told. Their clients need to know all members, to encrypt messages
-    /// for them.
+    /// Announces the new affiliation of an account that is not in the room (§9), because clients must know
+    /// all members to encrypt messages for them. Only occupants who may see real addresses are told.
     pub(crate) fn announce_affiliation(&mut self, account: &BareJid, entry: &AffiliationEntry) {
         let message = self.affiliation_message(account, entry);
         self.send_serialized_last(RoomRecipients::SeeingAddresses { except: "".into() }, message);

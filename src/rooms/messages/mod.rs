@@ -68,8 +68,8 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         let retraction = self.own_retraction(&occupant)?;
-        // a retraction is exempt from the slow mode, because its text is only a fallback for old clients; a
-        // retraction of a retraction is not exempt, because a chain of them could be used to chat
+        // Slow mode does not apply to a retraction, whose text is only a fallback for old clients. It does
+        // apply if the retracted message is itself a retraction: users could chat through a chain of them.
         let is_exempt = retraction.as_deref().is_some_and(|id| !self.is_retraction(id));
         if content == Content::Text && !is_exempt && !self.admit_text() {
             return Ok(());
@@ -80,7 +80,7 @@ impl RoomHandler<'_> {
         }
         let retraction = retraction.map(|id| (id, self.retracted_by_author()));
         if let Some((id, retracted)) = &retraction {
-            // checks the stanza now, because nothing must fail after the archived message is retracted
+            // refuses an invalid stanza now: once the tombstone is in the archive, nothing may fail any more
             stanzas::without_room_elements(stanza)?;
             if !self.store_tombstone(id, retracted) {
                 return Ok(());
@@ -94,8 +94,8 @@ impl RoomHandler<'_> {
         } else {
             self.retract_forgotten();
         }
-        // an author who is not in the room gets a copy, to learn the message's stanza id; an author who has
-        // subscribed to such messages gets it anyway
+        // An author who is not in the room gets a copy, from which it learns the message's stanza id. A
+        // subscriber needs no copy if its subscription already brings it this message.
         if self.origin == Origin::User
             && self.state.occupant_by_jid(&self.from).is_none()
             && !self.state.subscriber(&self.account()).is_some_and(|one| one.nodes.has(node))
@@ -117,9 +117,9 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// The occupant that represents a sender who writes without having entered. Subscribers and the members
-    /// of a members-only room are allowed to do that, and so are operators in the name of any account that
-    /// could enter. Other senders get the error `not_in_room`.
+    /// Returns an `Occupant` to show as the author of a message whose sender has not entered the room.
+    /// Subscribers may write without entering, and so may the members of a members-only room. Operators may
+    /// write in the name of any account that could enter. Other senders get the error `not_in_room`.
     pub(super) fn absent_author(&self, not_in_room: StanzaError) -> Result<Occupant, StanzaError> {
         let (account, settings) = (self.account(), &self.state.stored.settings);
         let affiliation = self.state.affiliation(&account);
@@ -171,7 +171,7 @@ impl RoomHandler<'_> {
         };
         let sending = self.input.sending;
         let sent_micros = sending.zip(position).map(|(sent, position)| sent.id_micros(position));
-        // caps the time at the present: after a wrong clock, the archive id can have a future time
+        // if a clock was wrong, the time in the archive id can lie in the future: uses the present instead
         let time = sent_micros.map_or(self.context.now, |micros| {
             system_time(Duration::from_micros(micros)).min(self.context.now)
         });
@@ -186,8 +186,8 @@ impl RoomHandler<'_> {
                 Some(format!("{dedup_id:016x}"))
             }
         };
-        // a message without a stanza id needs an `id`, by which sessions recognise it
-        // (`history::repetition_id`)
+        // Sessions must recognise a message that the room sends again. If it has no stanza id, they use its
+        // `id` attribute (`history::repetition_id`), so the room adds one if it is missing.
         let needs_id = stanza_id.is_none() && effect != MessageEffect::None;
         let build = |state: &RoomState, id: Option<&str>| -> Result<Stanza, StanzaError> {
             let mut message = build(state, id)?;
@@ -204,8 +204,8 @@ impl RoomHandler<'_> {
                 let change =
                     RoomChange::Subject(stanzas::with_delay(&message, &self.state.jid, time));
                 self.state.check_size_limits(std::slice::from_ref(&change))?;
-                // the subject's archive id is final only after the subject is stored, so the first write of
-                // the room's row lacks the id, and a second write adds it
+                // The subject gets its final archive id only after it is stored. So the room's row is written
+                // twice: first without that id, and then with it.
                 let id = stanza_id.as_deref().filter(|_| position.is_none());
                 let planned = stanzas::with_delay(&build(self.state, id)?, &self.state.jid, time);
                 if !self.store_room(&[RoomChange::Subject(planned)]) {
@@ -263,7 +263,8 @@ impl RoomHandler<'_> {
         let removed = self.state.history.len() - remaining;
         let past = HistoryMessage { step: self.state.steps + 1, at: self.seconds(), message };
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
-        // the first message clears the backup node's history, in case an ended room of this name has left one
+        // The backup node might still have the history of an ended room of this name. So the first message
+        // tells it to remove all earlier ones.
         let removed = if self.state.history.is_empty() { u32::MAX } else { removed };
         self.apply_change(RoomChange::HistoryMessage { message: past, removed });
     }

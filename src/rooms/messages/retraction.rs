@@ -137,8 +137,8 @@ fn erased(original: &Bytes, room: &BareJid) -> Option<ErasedMessage> {
     Some(ErasedMessage::of(&message, true).with_archive_ids(stanza_id_of(original, room)))
 }
 
-/// For each of `messages`, oldest first, returns a tombstone (XEP-0424) with the element `retracted` if the
-/// message is `original` or another version of it (XEP-0308), and otherwise `None`.
+/// Builds tombstones (XEP-0424) for `original` and its other versions (XEP-0308) among `messages`, which must
+/// come oldest first. Returns an entry for each message: its tombstone, or `None` if it is not affected.
 pub(crate) fn tombstones_among<'a>(
     messages: impl Iterator<Item = &'a Bytes> + Clone,
     room: &BareJid,
@@ -147,8 +147,8 @@ pub(crate) fn tombstones_among<'a>(
 ) -> Vec<Option<Bytes>> {
     let erased = erased(original, room).unwrap_or_default();
     let unrelated = || TextCopy::of_text("", None, None);
-    // if `original` is a correction, all messages are parsed: the quick test `may_be_in` would miss the
-    // message that it corrects
+    // Usually the quick test `may_be_in` selects the messages to parse. But if `original` is a correction,
+    // that test would miss the corrected message, so all messages are parsed.
     let is_correction = memchr::memmem::find(original, CORRECTION.as_bytes()).is_some();
     let describe =
         |message: &Bytes| (is_correction || erased.may_be_in(message)).then(|| copy_of(message))?;
@@ -171,8 +171,8 @@ pub(crate) fn stanza_id_of(message: &Bytes, room: &BareJid) -> Option<String> {
     room_events::stanza_id(&children_of(message), room).map(str::to_owned)
 }
 
-/// Returns the occupant id of the author of `message`, if the message's `<origin-id/>` is `name`. XEP-0424
-/// before version 0.4 identifies the message to retract by that id, even in a room.
+/// If `message` has an `<origin-id/>` with the id `name`, returns the occupant id of its author. Before
+/// version 0.4 of XEP-0424, a retraction names its message by the origin id, even in a room.
 pub(crate) fn author_of_named(message: &Bytes, name: &str) -> Option<String> {
     memchr::memmem::find(message, b"origin-id")?;
     let elements = children_of(message);
@@ -181,7 +181,6 @@ pub(crate) fn author_of_named(message: &Bytes, name: &str) -> Option<String> {
     id_of("occupant-id", OCCUPANT_ID).map(str::to_owned)
 }
 
-/// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
 pub(crate) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
     // the ids of a room are hexadecimal digits, which are never escaped
     memchr::memmem::find(message, id.as_bytes()).is_some()
@@ -201,7 +200,7 @@ impl RoomHandler<'_> {
     /// `forbidden` if another account has written that message.
     pub(super) fn own_retraction(&self, author: &Occupant) -> Result<Option<String>, StanzaError> {
         let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
-        // prefers the history, because a failed earlier attempt might have retracted the archived copy
+        // tries the history first: a failed earlier attempt might have left a tombstone in the archive
         let message = self.history_message(&id).or(self.context.archived_message);
         // reads the stanza id from the message, because the retraction might name its `<origin-id/>`
         let id = message.and_then(|message| stanza_id_of(message, &self.state.jid)).unwrap_or(id);
@@ -221,8 +220,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Whether `id` has the form of a stanza id of this room, and the room has no archive to look it up in.
-    /// Mailboxes and the queues of disconnected sessions can still have such a message for days.
+    /// Whether `id` might name a message that the room has sent but no longer has: the room has no archive,
+    /// and `id` looks like one of its stanza ids. Mailboxes and sleeping sessions can keep it for days.
     fn may_have_forgotten(&self, id: &str) -> bool {
         self.context.archive.is_on() != Some(true)
             && id.len() == UNARCHIVED_ID_DIGITS
@@ -277,8 +276,8 @@ impl RoomHandler<'_> {
         self.step.tombstone.is_none() || !self.access.is_first_pass()
     }
 
-    /// The id of the message that a stanza from the room's own address retracts, if any. To retract an
-    /// occupant's message, the stanza must be a moderation, because clients would not accept it otherwise.
+    /// If the room itself sends a retraction, returns the id of the message to retract. For an occupant's
+    /// message, the retraction must contain `<moderated/>`, or clients would not accept it.
     pub(crate) fn retraction_by_room(&self) -> Result<Option<String>, StanzaError> {
         let stanza = &self.input.stanza;
         let Some(id) = retracted_id(stanza) else {
@@ -319,8 +318,8 @@ impl RoomHandler<'_> {
         ID_LIMIT.check_text(Some(&id))?;
         REASON_LIMIT.check_text(reason.as_deref())?;
         let dedup_id = self.input.dedup_id;
-        // the retraction's `id` cannot be its archive id: the retracted message is stored with a reference to
-        // this `id` before the retraction's position in the archive is known
+        // The tombstone refers to the retraction by this `id`. It is stored before the retraction has a
+        // position in the archive, so the `id` cannot be the retraction's archive id.
         let retraction_id = format!("{dedup_id:016x}");
         let (position, stanza_id) = match self.context.archive {
             RoomArchiveState::On(position) => {

@@ -72,7 +72,7 @@ impl RoomHandler<'_> {
     }
 
     /// Changes the presence of an occupant's session. If the presence has the MUC element `x`, the client is
-    /// entering again, and gets all that an entering client gets: it might have lost the room's state.
+    /// entering again. It might have lost the room's state, so it gets all that a newly entering client gets.
     fn update_presence(
         &mut self,
         mut occupant: Occupant,
@@ -80,8 +80,8 @@ impl RoomHandler<'_> {
         x: Option<&Element>,
     ) -> Result<(), StanzaError> {
         for session in occupant.sessions.iter_mut().filter(|session| session.jid == self.from) {
-            // the client has logged in again with the same address, and enters before the room has learnt
-            // that its old session has ended. The new session must not get the broadcasts of earlier steps.
+            // A different `session_ref` means that the client has logged in again, and the room still has its
+            // old session. The new session must not get the broadcasts of earlier steps.
             if x.is_some() && session.session_ref != self.input.session_ref {
                 session.entry_step = self.state.steps + 1;
             }
@@ -111,7 +111,7 @@ impl RoomHandler<'_> {
     }
 
     /// Gives a new room its owner, the configured settings and the password in `x`, and locks it. Returns
-    /// `false` if the new room is not stored yet (`store_rows`).
+    /// `false` if the room must be stored first: the stanza is then handled again after the write.
     fn create(&mut self, owner: &BareJid, x: &Element) -> Result<bool, StanzaError> {
         let defaults = &self.context.config.defaults;
         let entry = AffiliationEntry::of(Affiliation::Owner);
@@ -129,7 +129,7 @@ impl RoomHandler<'_> {
         }
         let options = defaults.options();
         let mut rows = RowChanges::new(&self.state.jid, self.access);
-        // these rows are valid for any founder, because a namesake would have the same default options
+        // a namesake has the same default options, so these rows need not be hidden from it by a founder
         rows.set_options(Founder::ANY, &RoomOptions::default(), &options);
         self.store_room(&changes);
         if !self.store_rows(rows)? {
@@ -144,8 +144,8 @@ impl RoomHandler<'_> {
     fn enter(&mut self, address: FullJid, presence: Bytes, x: &Element) -> Result<(), StanzaError> {
         let account = self.account();
         let is_new = !self.state.exists();
-        // users who may not create rooms also get the `gone` error, because they may have a
-        // bookmark of the closed room
+        // this check comes before `creation_error`: a user who may not create rooms can have a bookmark of
+        // the closed room too, and should get `gone`
         let closed = self.state.closed.as_ref();
         if let Some(closed) = closed.filter(|_| is_new && !self.context.is_admin) {
             let answer = closed.gone_error(&self.input.stanza);
@@ -337,7 +337,7 @@ impl RoomHandler<'_> {
         occupant: &Occupant,
         details: &PresenceDetails,
     ) {
-        // excludes the occupant by its new nickname, because recipients are chosen at the end of the step
+        // the recipients are chosen at the end of the step, when the occupant already has its new nickname
         let nick = details.new_nick.clone();
         let except: Box<str> = nick.unwrap_or_else(|| occupant.address.resource().into());
         let with_addresses = stanzas::presence(self.state, occupant, details, (true, false));

@@ -106,8 +106,8 @@ impl RoomHandler<'_> {
     }
 
     /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still in the
-    /// room. If not, the room tells the client so. Otherwise the room sends no answer, and only records where
-    /// the session is now, because the client may have resumed its stream on another node.
+    /// room. If it is, the room only records the session's node, because the client may have resumed its
+    /// stream on another node. If it is not, the room tells the client that it has left.
     pub(crate) fn handle_probe(&mut self) -> Result<(), StanzaError> {
         // only a node's probe has a `session_ref`; the probes of clients and of other servers are answered
         let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
@@ -151,9 +151,9 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Handles an error that was returned for a stanza from the room. If the error means that the occupant's
-    /// session is unreachable, the session is removed from the room. After a permanent error from the bare
-    /// address of an account outside the room, the room stops forwarding messages to it.
+    /// Handles an error that was returned for a stanza from the room. If an occupant's session is
+    /// unreachable, it is removed from the room. An account outside the room can get messages too, at its
+    /// bare address. A permanent error from that address ends the account's subscription.
     pub(crate) fn handle_delivery_error(&mut self) -> Result<(), StanzaError> {
         let elements = self.input.stanza.elements().unwrap_or_default();
         let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
@@ -173,8 +173,8 @@ impl RoomHandler<'_> {
 }
 
 impl RoomState {
-    /// Returns the occupant that keeps the session `from` from taking `nick`, if that occupant is another
-    /// guest (anonymous login). Nicknames are compared in their folded form.
+    /// The session `from` wants `nick`. If another guest (anonymous login) has that nickname, returns the
+    /// guest. Nicknames are compared in their folded form.
     pub(crate) fn rival_guest(&self, from: &Jid, nick: &str) -> Option<&Occupant> {
         if self.occupant_by_nick(nick).is_some_and(|it| it.account.as_str() == from.bare_str()) {
             return None;

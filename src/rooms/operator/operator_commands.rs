@@ -455,9 +455,9 @@ async fn invite(router: &Router, new: RoomInvitation) -> ActionResult {
     done(message)
 }
 
-/// For an invitee whose domain the caller does not administer: checks the invitation's texts (the room's name
-/// and the reason) against the filter and the invitee's rules. Returns the reason to send, or `None` if the
-/// invitation is dropped without telling the caller.
+/// Checks an invitation to an account in a domain that the caller does not administer. The room's name and
+/// the reason must pass the filter and the invitee's rules. Returns the reason to send, or `None` if the
+/// invitation must be dropped without telling the caller.
 async fn reason_for_outsider(
     router: &Router,
     room: &str,

@@ -44,8 +44,8 @@ impl ClosedRoom {
 
     /// Encodes the record as a row of the table of rooms.
     ///
-    /// Every row begins with a room, so that it can be split into fields. The record is therefore
-    /// preceded by a placeholder: an empty, non-persistent room.
+    /// The table splits each row into fields, and for that the row must begin with a `StoredRoom`. So an
+    /// empty, non-persistent room is written first, and the record follows it.
     pub fn encode(&self) -> Vec<u8> {
         let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
         let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();

@@ -1,15 +1,16 @@
-//! Distinguishes two rooms that one user has created under the same name. Both have the same [`Founder`].
+//! If one user creates a room twice under one name, both rooms have the same [`Founder`]. A `Creation` tells
+//! them apart.
 
 use jabiru_router::archive::rooms::Founder;
 
-/// Tells apart rooms of one name and founder: a random number if nodes were absent when the room was created,
-/// and otherwise 0. Of two rooms created without knowledge of each other, at least one has a random number.
+/// A number that a room gets when it is created: usually 0, but random if nodes are absent at that time. So
+/// if both sides of a split create the room, at least one of the two numbers is random, and they differ.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Creation(pub(crate) u32);
 
 impl Creation {
-    /// A value that matches none, not even itself. Used for a row whose fields might come from two separately
-    /// created rooms, and for a room that has taken over the password of a namesake.
+    /// Marks a mix of two rooms: a row whose fields might come from both, or a room that has taken over the
+    /// password of a namesake. `is_same_as` is always `false` for this value.
     pub(crate) const MIXED: Self = Self(u32::MAX);
 
     /// Whether both values certainly belong to the same room. Unrelated rooms can both be [`Self::MIXED`].

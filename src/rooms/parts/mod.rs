@@ -100,8 +100,8 @@ pub struct Occupant {
 pub(super) struct LostSession {
     /// The occupant, with only the lost session.
     pub(super) occupant: Occupant,
-    /// The role that the occupant would have got by entering at the time of the loss. If entering gives the
-    /// same role at the readmission, the occupant gets its former role back.
+    /// The role that the room gave this account on entering, as of the time of the loss. If that is still the
+    /// same when the room takes the session back, the occupant keeps the role that it had before the loss.
     pub(super) entry_role: Role,
     /// The session has certainly received the messages of all steps up to this one.
     pub(super) step: u64,

@@ -83,8 +83,8 @@ fn fold(nick: &str) -> impl Iterator<Item = char> {
     with_single_spaces.flatten()
 }
 
-/// White space, the Hangul fillers (to which U+3164 and U+FFA0 decompose), the empty Braille
-/// pattern and the null notehead.
+/// Whether `c` is drawn as empty space: white space, a Hangul filler (U+3164 and U+FFA0 decompose to these),
+/// the empty Braille pattern or the null notehead.
 fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{115f}' | '\u{1160}' | '\u{2800}' | '\u{1d159}')
 }

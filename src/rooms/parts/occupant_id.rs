@@ -1,9 +1,9 @@
 //! Occupant ids (XEP-0421), which reveal nothing about their accounts.
 //!
-//! An id is 128 bits of a keyed hash of the room and the account's address. Newer accounts have a random
-//! nonce, so that a new account under an old name gets an unrelated id: the id's second half then also
-//! depends on the nonce, and its first half is masked with a hash of the second. The server can still remove
-//! the mask, and check to which name an id belongs without reading any account.
+//! An id is 128 bits of a keyed hash of the room and the account's address. Newer accounts also have a random
+//! nonce, so that a new account under an old name gets an unrelated id. With a nonce, the id's second half
+//! depends on the nonce, and the first half is masked with a hash of the second half. The server can remove
+//! the mask, so it can check whether an id belongs to a name without reading the account.
 
 use jabiru_accounts::accounts::AccountNonce;
 use jabiru_accounts::cluster_secret::ClusterSecret;
@@ -55,15 +55,15 @@ pub(crate) fn name_tag(secret: &[u8], room: &BareJid, account: &BareJid) -> u64 
     first_bits(&name_hash(secret, room, account))
 }
 
-/// A hash of what identifies a message of `account`. It is part of the message's stanza id, so it must
-/// reveal no more about the account than an occupant id does.
+/// Computes the deduplication id of a message of `account`; `message` holds the bytes that identify it. The
+/// id becomes part of the stanza id, so it must reveal no more about the account than an occupant id does.
 pub(crate) fn message_tag(secret: &[u8], to: &Jid, account: &BareJid, message: &[u8]) -> DedupId {
     let named = [to.as_str().as_bytes(), account.as_str().as_bytes(), message].join(&0);
     DedupId::from_bits(first_bits(&HashFunction::Sha256.hmac(secret, &named)))
 }
 
-/// Returns the two candidates for the hash of room and account (`name_tag`) in an occupant id: the id's first
-/// half as it is, if the account has no nonce, and that half unmasked, if it has one.
+/// Extracts the `name_tag` from an occupant id. The tag is the id's first half, which is masked if the
+/// account has a nonce. The id does not show whether it is masked, so both possible values are returned.
 pub(crate) fn name_tags_in(secret: &[u8], id: &str) -> Option<[u64; 2]> {
     let (first, second) = id.split_at_checked(16)?;
     let first = u64::from_str_radix(first, 16).ok()?;

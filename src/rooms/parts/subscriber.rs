@@ -106,7 +106,7 @@ pub enum SubscriberChoice {
     SeeingAddresses(EventNode),
     /// The subscribers of this kind of event who are not allowed to see real addresses.
     NotSeeingAddresses(EventNode),
-    /// Exactly these accounts. Used for those whose subscriptions end in the same step.
+    /// The listed accounts, whose subscriptions end in the step that sends the event.
     Former(Vec<BareJid>),
 }
 

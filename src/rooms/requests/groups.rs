@@ -51,7 +51,7 @@ pub(crate) async fn create(
             Some(_) => {}
         }
     }
-    // checks here that the accounts exist, because the room would do so only after it is created
+    // the room checks that the accounts exist too, but by then it has already been created
     let names = Vec::from_iter(owner.iter().chain(&accounts).cloned());
     if let Some(name) = unregistered(modules, names).await?.first() {
         let field = if Some(name) == owner.as_ref() { "owner" } else { "members" };
@@ -61,8 +61,8 @@ pub(crate) async fn create(
     let request = RoomRequest::CreateGroup(NewGroup { owner, members: accounts, fields });
     let mut answer = requests::send(modules, room, request.clone()).await;
     if matches!(answer, Err(RoomError::Silent)) {
-        // the retry lets the next home node finish a half-created group. If the retry gets `Exists`, the
-        // outcome is unknown: either the first attempt or another request has created the group
+        // No answer came, so the group may be half created. A second request lets the next home node finish
+        // it. `Exists` leaves the outcome unknown: the first attempt or another caller has made the group.
         answer = match requests::send(modules, room, request).await {
             Err(RoomError::Exists) => Err(RoomError::Silent),
             again => again,
@@ -72,8 +72,8 @@ pub(crate) async fn create(
     Ok(())
 }
 
-/// Refuses to create a room if one of the `accounts` to subscribe has blocked one of the `owners`. That owner
-/// could not add the account to an existing room either.
+/// Checks that none of the `accounts` has blocked one of the `owners` of a new room. An owner cannot add an
+/// account that blocks it to an existing room, so a new room must not subscribe that account either.
 ///
 /// # Errors
 /// [`ActionError::Refused`] with the account, or an error of the store.

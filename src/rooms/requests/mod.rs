@@ -388,7 +388,8 @@ pub async fn affiliation(
     Ok(RoomAffiliation::None)
 }
 
-/// Sends a request to the home node of `room`, and forbids the room to subscribe `outsiders`.
+/// Sends a request to the home node of `room`. `outsiders` are accounts in domains that the caller does not
+/// administer: the room must not subscribe them.
 async fn send_limited(
     modules: &Modules,
     room: &str,
@@ -402,7 +403,7 @@ async fn send_limited(
     let (cluster, room) = (&modules.cluster, request.0.as_str());
     let answer = match cluster.call_home_once(ROOM_REQUEST, room, &request).await {
         Err(CallError::Lost) => match cluster.call_home(ROOM_REQUEST, room, &request).await {
-            // the occupant to remove is gone: assumes that the unanswered first attempt has removed it
+            // the first attempt got no answer, but has probably removed the occupant: counts as success
             Ok(Err(RoomError::NoOccupant)) => Ok(Ok(RoomAnswer::Done)),
             answer => answer,
         },

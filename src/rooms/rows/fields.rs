@@ -192,9 +192,9 @@ fn owners(parts: &FieldValues) -> Vec<u8> {
     owners.flat_map(|(account, ..)| account.bytes().chain([0])).collect()
 }
 
-/// Whether the `earlier` value of a field wins over the `later` one, if both sides of a split have created
-/// the room. An earlier affiliation wins only if it is a ban. An earlier permission (public, whois,
-/// invitations, subject) wins if it is off. Any other earlier value wins if the later one is unset.
+/// Merges one field of a room that both sides of a split have created. Usually the `later` value wins.
+/// Returns `true` if the `earlier` one wins: if it is a ban, if it turns a permission off (public, whois,
+/// invitations, subject), or, for any other setting, if the later value is unset.
 fn keeps_earlier(name: &[u8], earlier: &[u8], later: &[u8]) -> bool {
     // `false`, 0, an empty text, and `AddressViewers::Moderators`
     const UNSET: &[u8] = &[0];

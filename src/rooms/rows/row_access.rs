@@ -1,4 +1,4 @@
-//! Reads a room's rows in `tables`, and collects changes of them.
+//! Reads a room's rows in the tables of the module `tables`, and collects changes to these rows.
 //!
 //! A stanza that changes anything on disk is handled twice. The first pass makes all checks, changes
 //! nothing and returns what is to be written. When that is stored, the second pass carries out the
@@ -42,8 +42,8 @@ impl<'a> RowAccess<'a> {
         self.rows.is_some() && !self.is_stored
     }
 
-    /// Whether a request must write its values even if this node's rows already have them. This is needed
-    /// while other nodes might have changes that this node lacks.
+    /// Whether a request must write even the values that this node's rows already have. That is the case
+    /// while this node's rows might be outdated, because other nodes could then have different values.
     pub(crate) fn must_restate(self) -> bool {
         !self.is_stored && self.rows.is_some_and(OwnerRows::may_be_stale)
     }
@@ -96,9 +96,9 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Calls the closure `set`. If `must_restate` holds, the rows that it sets are written even if their
-    /// values stay the same. Use this for rows that a request explicitly names, so that the request overrides
-    /// an earlier change on the other side of a split.
+    /// Calls the closure `set`. While this node's rows might be outdated (`must_restate`), the rows that it
+    /// sets are written even if they do not change. Use this for rows that a request explicitly names, so
+    /// that the request overrides an earlier change on the other side of a split.
     pub(crate) fn stating<T>(&mut self, set: impl FnOnce(&mut Self) -> T) -> T {
         self.restates = self.access.must_restate();
         let result = set(self);
@@ -217,8 +217,8 @@ impl<'a> RowChanges<'a> {
         Ok(())
     }
 
-    /// Writes the row of [`tag_key`], so that the room shows the archived messages that are marked with `tag`
-    /// (`RoomState::message_tag`). No row is needed if the tag is the room's founder.
+    /// Records that the archived messages with `tag` belong to this room, so that the room shows them
+    /// (`RoomState::message_tag`). If the tag is the room's founder, the room shows them without a record.
     pub(crate) fn keep_tag(&mut self, founder: Founder, tag: Founder) {
         if tag != founder {
             let row = Granted(Detail(String::new()), founder);
@@ -226,7 +226,7 @@ impl<'a> RowChanges<'a> {
         }
     }
 
-    /// Writes the options whose fields are among `names`, even if their values have not changed.
+    /// Writes the options in `names` (names of form fields), even if their values have not changed.
     pub(crate) fn restate_options(
         &mut self,
         founder: Founder,

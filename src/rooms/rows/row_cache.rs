@@ -21,7 +21,6 @@ use crate::rows::tables::{
 };
 use crate::settings::options::RoomOptions;
 
-/// The rows of one account in a room.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AccountRows {
     pub(crate) member: Option<AffiliationEntry>,
@@ -59,17 +58,17 @@ pub(crate) struct HomeState {
     pub(crate) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(crate) use_recorded_at: u64,
-    /// The earliest archive position for the next message, in microseconds since 1970. A new member or
-    /// subscriber gets only the messages after the time of its row, so new messages must come later.
+    /// The next message must not get an archive position before this time, in microseconds since 1970. A
+    /// member or subscriber gets only messages from after it was added, and would otherwise miss it.
     pub(crate) position_micros_min: u64,
     /// Whether a change is waiting for the store. Other stanzas can overtake it meanwhile
     /// (`service::passing`).
     pub(crate) awaits_store: bool,
     /// The account that has created the room at this node, or is creating it.
     pub(crate) creator: Option<BareJid>,
-    /// When the room was loaded from disk, in microseconds since 1970. Its occupants have entered later, so
-    /// they have not missed earlier messages. Reset to 0 once the whole history has been read from the
-    /// archive. Other nodes get this field with the state.
+    /// When the room was loaded from disk, in microseconds since 1970; 0 once its whole history has been read
+    /// from the archive. Messages before this time do not count as missed, because the occupants have entered
+    /// later. Other nodes get this field with the state.
     pub(crate) unread_before: u64,
     /// When the room last merged with a copy or took lost sessions back, in microseconds since 1970. Other
     /// nodes get this field with the state.
@@ -77,8 +76,9 @@ pub(crate) struct HomeState {
     /// Distinguishes the room from others with the same name and founder. Other nodes get this field with the
     /// state. A merge changes it only to [`Creation::MIXED`].
     pub(crate) creation: Creation,
-    /// Tags of archived messages (`RoomState::message_tag`) whose rows in `DETAILS` are not written yet, each
-    /// as a pair of founder and tag. A merge adds at most three. Other nodes get this field with the state.
+    /// Pairs of founder and tag that must still be written to `DETAILS`, so that the room shows the archived
+    /// messages with these tags (`RoomState::message_tag`). A merge adds at most three. Other nodes get this
+    /// field with the state.
     pub(crate) unstored_tags: Vec<(u32, u32)>,
     /// Whether the room is a **stand-in**: it was loaded from disk while silent nodes might still have been
     /// running it (`silent_nodes`). Other nodes get this field with the state.
@@ -94,7 +94,7 @@ impl PartialEq for HomeState {
 impl Eq for HomeState {}
 
 impl RowCache {
-    /// Reads the options, row counts, hats, former owners and subscribers. `learn` reads an account's rows.
+    /// Reads the options, row counts, hats, former owners and subscribers, but no rows of single accounts.
     ///
     /// # Errors
     /// [`StoreError`].

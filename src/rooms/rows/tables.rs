@@ -1,7 +1,7 @@
 //! The tables of rooms besides [`ROOMS`](crate::rows::fields::ROOMS).
 //!
-//! A room without a row in [`DETAILS`] has no rows of members, registrations, subscribers, nicknames, hats or
-//! former owners either.
+//! If a room has rows of members, registrations, subscribers, nicknames, hats or former owners, it also has a
+//! row in [`DETAILS`].
 
 use bytes::Bytes;
 use jabiru_router::archive::rooms::Founder;
@@ -58,13 +58,13 @@ pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
 pub const FORMER_OWNERS: OwnerTable<BareJid, Granted<FormerOwner>> =
     OwnerTable::of_names(157, "former owners of rooms").with_backup(BackupPolicy::Excluded);
 
-/// Copies of the rows that a room has written while a namesake might have existed (`service::own_rows`). The
-/// key is the room's founder and the hash of the copied row's key in the store.
+/// Safety copies, from which a room restores the rows that a namesake has overwritten (`service::own_rows`).
+/// The key is the room's founder and the hash of the copied row's key in the store.
 pub const OWN_ROWS: OwnerTable<[u8], OwnRow> = OwnerTable::of_names(178, "own rows of rooms")
     .with_backup(BackupPolicy::Excluded)
     .indexed(own_row_terms);
 
-/// The index label of all rows in [`OWN_ROWS`]. It contains a space, so it cannot equal a bare address.
+/// The index label of all safety copies in [`OWN_ROWS`]. With its space, it cannot equal a bare address.
 pub(crate) const ALL_NOTES: &str = "all notes";
 
 fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
@@ -76,8 +76,8 @@ fn own_row_terms(row: &IndexedRow<'_>) -> IndexTerms {
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
     OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
 
-/// The hash of a room's row at the time when a background job last copied the room's affiliations to
-/// `ACCOUNT_ROOMS`. Only versions up to 0.3.0 have that job; this version only removes these rows.
+/// Obsolete: this version only removes these rows. Up to version 0.3.0, a background job copied each room's
+/// affiliations to `ACCOUNT_ROOMS`, and stored the hash of the room's row here.
 pub const INDEXED: OwnerTable<(), u64> =
     OwnerTable::of_accounts(82, "indexed rooms").with_backup(BackupPolicy::Excluded);
 
@@ -118,23 +118,23 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     DOMAIN_NICK_HOLDERS.schema(),
 ];
 
-/// The key in [`DETAILS`] of the time at which a room was created in place of an ended one, whose messages it
-/// hides. Absent nodes might still run the ended room, so a merge never lowers this time.
+/// If a room replaces an ended room of the same name, this key in [`DETAILS`] holds the time of its creation.
+/// The room hides all earlier messages. A merge never lowers this time, because absent nodes might still run
+/// the ended room.
 pub(crate) fn succession_key(founder: Founder) -> String {
     format!("succession {}", founder.0)
 }
 
-/// The key of an empty row in [`DETAILS`] which records that an owner has opened a members-only or
-/// password-protected room to all (`merge::namesakes`).
+/// When an owner opens a private room to all, the room records that with an empty row under this key in
+/// [`DETAILS`] (`merge::namesakes`).
 pub(crate) fn opened_key(founder: Founder) -> String {
     format!("opened {}", founder.0)
 }
 
-/// The prefix of the keys that `tag_key` builds.
 pub(crate) const TAG_PREFIX: &str = "tag ";
 
-/// The key of an empty row in [`DETAILS`] which records that archived messages with this tag belong to the
-/// room (`RoomState::message_tag`).
+/// A private room marks its archived messages with a tag (`RoomState::message_tag`). An empty row under this
+/// key in [`DETAILS`] says that the messages with `tag` belong to the room.
 pub(super) fn tag_key(tag: Founder) -> String {
     format!("{TAG_PREFIX}{}", tag.0)
 }
@@ -212,7 +212,7 @@ pub struct WornHats(pub Vec<u64>);
 pub struct FormerOwner {
     /// When the account lost the ownership, in microseconds since 1970.
     pub removed_micros: u64,
-    /// An owner that the room had afterwards.
+    /// One of the room's owners just after this account lost the ownership.
     pub remaining: BareJid,
 }
 

@@ -49,8 +49,7 @@ pub(super) const WAKE: Service<WakeRequest, ()> =
 
 // The limits of this file are unmeasured defaults.
 
-/// After notifying a room's absent members, the room's task pauses for ten times as long as the notifying
-/// took. These are the bounds of that pause.
+/// The bounds of the pause after a notification pass. The pause is ten times as long as the pass took.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -60,8 +59,8 @@ const PASSES_MAX: usize = 128;
 /// Absent members are notified in batches of this size, with one request to each home node for each batch.
 const REQUEST_MEMBERS_MAX: usize = 10_000;
 
-/// The maximum number of authors whose messages are counted until absent members are next notified. Further
-/// authors are notified even of their own messages.
+/// Messages are counted for each author, so that authors are not notified of their own messages. This limits
+/// the authors in one pass. Further authors are notified of their own messages too.
 const AUTHORS_MAX: usize = 1_000;
 
 /// The last messages of at most this many authors are kept, as texts for push notifications. If a member
@@ -92,11 +91,11 @@ pub(super) struct AbsentMember {
     pub(super) messages: u32,
     /// The resources of the devices that have got the messages.
     pub(super) present: Vec<Box<str>>,
-    /// Whether the account has asked for notifications. If not, it needs a bookmark with `autojoin`.
+    /// Whether the account has asked for notifications. If not, only a bookmark with `autojoin` enables them.
     pub(super) has_asked: bool,
 }
 
-/// The messages of a room of which its absent members have not been notified yet.
+/// A room's new messages, which wait for the next notification pass.
 #[derive(Debug, Default)]
 struct Said {
     count: u32,
@@ -124,7 +123,7 @@ struct WakingRoom {
 pub(super) struct Subscription {
     is_member: bool,
     password_hash: u64,
-    /// Whether the account is a MUC/Sub subscriber. Its available sessions have then got the messages.
+    /// Whether the account is a MUC/Sub subscriber, whose available sessions get each message as an event.
     has_events: bool,
 }
 
@@ -134,7 +133,7 @@ pub(super) struct Wakes {
     pub(super) service: ServiceRef,
     rooms: Mutex<HashMap<BareJid, WakingRoom>>,
     passes: Semaphore,
-    /// For each recent loss of a node, its time and the cluster's nodes before the loss (`inherited_wakes`).
+    /// When nodes were recently lost, and which nodes the cluster had before each loss (`inherited_wakes`).
     pub(super) recent_losses: Mutex<Vec<(Instant, Arc<ClusterMembers>)>>,
 }
 
@@ -205,7 +204,7 @@ impl Said {
             self.latest.truncate(LATEST_MAX - 1);
             self.latest.insert(0, message.clone());
         } else if self.latest.len() < 2 {
-            // an encryption key exchange wakes no device, so it goes last, and pushes no text out of the list
+            // an encryption key exchange wakes no device, so it must not displace a text: it goes last
             self.latest.push(message.clone());
         }
         if self.by_author.len() < AUTHORS_MAX || self.by_author.contains_key(&author) {
@@ -468,14 +467,14 @@ impl Wakes {
         if texts.is_empty() || readers.is_empty() {
             return;
         }
-        // waits for the room's pending steps: an account that a step admits must not get earlier texts, but
-        // is added to `newcomers` only when the step's effects are released
+        // An account that has just got access must not get earlier texts. It appears in `newcomers` only when
+        // the room has released the effects of the step that admitted it, so this waits for all steps.
         self.wait_for_effects(room).await;
         let Some(newcomers) = self.with_texts(room, |texts| texts.newcomers()) else {
             return;
         };
         for text in texts {
-            // skips a text that was erased after `begin_pass` had taken it, which can be long ago
+            // a pass can take long, so skips a text that has been erased since the pass began
             let recent = self.service.router.erasures.recent();
             let recent = recent.filter(|recent| recent.has_owner(room.as_str()));
             let copy = || Some(copy_of(&text.said.message)?.kept_since(u64::MAX));

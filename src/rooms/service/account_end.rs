@@ -34,7 +34,7 @@ use crate::service::MucService;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
 
-/// The number of rooms that are removed from [`ACCOUNT_ROOMS`] at a time.
+/// How many rows of [`ACCOUNT_ROOMS`] are removed in one write.
 const OWNERS_PER_PAGE: usize = 200;
 
 impl AccountEndListener for MucService {
@@ -74,8 +74,8 @@ impl AccountEndListener for MucService {
                 .extend(holders.into_iter().filter(|holder| !self.modules.serves(holder.domain())));
             let change = |room| Arc::clone(&self).end_affiliations(room, Arc::clone(&ended));
             change_holders(&router, rooms, change).await?;
-            // comes last, because a room that the changes above leave empty can put its affiliations into a
-            // record of sessions on silent nodes (`separation::awaited`), which must be cleaned too
+            // This must come last. If the changes above leave a room empty, the room can copy its
+            // affiliations into the records of lost sessions (`separation::awaited`), which this call cleans.
             self.separations.end_recorded_accounts(&ended).map_err(ChangeError::from)
         })
     }
@@ -110,7 +110,8 @@ impl MucService {
         let accounts: Option<Vec<BareJid>> =
             self.read_room(&room, |state| affiliated(&state.stored, &ended).cloned().collect());
         let mut accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
-        // skips members with an entry in the room's row in `ROOMS`: they are in `accounts` already, or banned
+        // Adds the accounts that had a row in `MEMBERS`. An account that also has an entry in `ROOMS` is
+        // skipped: either it is in `accounts` already, or the entry is a ban, which must stay.
         let has_no_entry = |member: &BareJid| {
             let is_absent = |state: &RoomState| !state.stored.affiliations.contains_key(member);
             self.read_room(&room, |state| state.exists() && is_absent(state)) == Some(true)
@@ -121,7 +122,7 @@ impl MucService {
             if !accounts.is_empty() {
                 return Some(remove_affiliations(state, &accounts));
             }
-            // writes the row if an earlier attempt has changed the room in memory, but could not store it
+            // an earlier attempt might have changed the room in memory and failed to store it: writes it now
             outdated_row.filter(|_| state.stored.settings.is_persistent).map(|row| RoomStep {
                 row_action: RoomRowAction::Write,
                 row_before: Some(row),
@@ -171,8 +172,8 @@ impl MucService {
         Ok(members)
     }
 
-    /// Removes the affiliations from a persistent room that has just moved to another node. Sends that node
-    /// the same commands as an operator would.
+    /// Ends the affiliations of the removed accounts in a persistent room that has just moved to another
+    /// node. Sends that node the same commands as an operator would.
     async fn end_affiliations_elsewhere(
         &self,
         room: &BareJid,
@@ -229,7 +230,6 @@ fn named_in_rows(
     Ok(named)
 }
 
-/// The rooms that have rows for removed accounts.
 async fn rooms_with_rows_of(
     modules: &Arc<Modules>,
     ended: &Arc<EndedAccounts>,
