@@ -42,7 +42,6 @@ use crate::state::step::RoomStep;
 use crate::state::{Listener, RoomState};
 use crate::subscriptions::transfer::subscription_element;
 
-/// The part of the room service that serves subscribers.
 #[derive(Debug)]
 pub(super) struct Subscribers {
     service: ServiceRef,
@@ -50,11 +49,10 @@ pub(super) struct Subscribers {
     replayed: Mutex<Option<ReplayedRoom>>,
 }
 
-/// The room whose step was replayed last.
 #[derive(Debug)]
 struct ReplayedRoom {
     room: BareJid,
-    /// The count of writes to `SUBSCRIBERS` and `MEMBERS` when `subscribers` was read from these tables.
+    /// The write count of `SUBSCRIBERS` plus that of `MEMBERS`. If it changes, `subscribers` is out of date.
     write_count: u64,
     subscribers: Arc<SubscriberList>,
 }
@@ -95,8 +93,9 @@ impl Subscribers {
             .collect()
     }
 
-    /// Routes a MUC/Sub event to the subscribers on other servers. Returns the sessions in this cluster that
-    /// still need the event. The occupants' sessions (`audience`) have got the stanza that the event wraps.
+    /// Routes a MUC/Sub event to the subscribers on other servers, and returns the sessions in this cluster
+    /// that need it. Usually skips the sessions in the room (`audience`), which get the original stanza
+    /// instead.
     pub(super) fn route_event(
         &self,
         event: &SubscriberEvent,
@@ -126,11 +125,11 @@ impl Subscribers {
         sessions
     }
 
-    /// If an event has a text that the room does not archive, stores it in the mailboxes of the subscribers
-    /// that have no connected device. `token` is kept until the mailboxes have the event.
+    /// Stores an event in the mailboxes of subscribers without a connected device. Called for events that the
+    /// room does not archive. `token` is kept until the mailboxes have the event.
     ///
-    /// Returns the event to send to all sessions, or `None` if the event has no such text. A disconnected
-    /// session gets the event both from its queue and from the mailbox, and drops the second by `dedup_id`.
+    /// Returns the event to send to all sessions, or `None` if the event has no text to store. A disconnected
+    /// session gets the event from its queue and from the mailbox, and drops the repetition by `dedup_id`.
     pub(super) fn store_event(
         &self,
         event: &SubscriberEvent,
@@ -186,8 +185,8 @@ impl Subscribers {
         sessions.map(|(jid, _)| jid).collect()
     }
 
-    /// Computes the MUC/Sub events of a step that a new home node replays before it has cached the room's
-    /// subscribers.
+    /// Computes the MUC/Sub events of a step that a new home node replays. The room has not cached its
+    /// subscribers yet, so they are read from the store.
     pub(super) fn events_to_replay(
         &self,
         state: &RoomState,
@@ -283,8 +282,8 @@ impl Subscribers {
         Ok((unwilling, missing))
     }
 
-    /// The accounts that `stanza` might subscribe, but that block its sender or `room`, or that refuse the
-    /// sender as a stranger.
+    /// Returns the accounts that `stanza` must not subscribe, because they block its sender or `room`, or
+    /// refuse the sender as a stranger.
     async fn unwilling_subscribers(
         &self,
         room: &BareJid,
@@ -319,9 +318,9 @@ impl Subscribers {
         Ok(unwilling)
     }
 
-    /// Whether an error message can be dropped without opening its room. An error from a bare address only
-    /// ends a registration, so it is needless in a room that has subscribers but no registrations. Opening
-    /// such a room would read all its subscribers.
+    /// Whether an error message can be dropped without opening its room, which would read all subscribers.
+    /// All that an error from a bare address can do is end a registration. So it is dropped if the room has
+    /// subscribers but no registrations.
     pub(super) async fn is_needless_error(&self, room: &BareJid, error: &Stanza) -> bool {
         if error.from.as_ref().is_none_or(|from| from.resource().is_some())
             || self.service.replicas.contains(room.as_str())

@@ -44,7 +44,7 @@ pub(super) enum Leftovers {
     Rows(Founder),
     /// The rows, the archive and the vCard. A namesake of this room keeps its own data.
     All(RoomReader),
-    /// Like `All`, but only if this node has the changes of all nodes, and the room exists on none of them.
+    /// Like `All`, but only if no node has the room, and this node has caught up with all other nodes.
     AfterAbsence,
 }
 
@@ -57,7 +57,7 @@ impl MucService {
             && state.fork.is_none()
     }
 
-    /// Queues a job for a running room's background work, unless such a job is waiting.
+    /// Queues the next part of a running room's background work, unless it is queued already.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
         self.queue_upkeep(name, PAUSE, Leftovers::None);
     }
@@ -67,7 +67,7 @@ impl MucService {
         self.queue_upkeep(name, PRESENCE_PAUSE, Leftovers::None);
     }
 
-    /// Queues the deletion of the next batch of rows of an ended room. `founder` tells it from its namesakes.
+    /// Queues the deletion of an ended room's next batch of rows. Rows of other founders stay.
     pub(super) fn plan_further_rows(&self, name: &BareJid, founder: Founder) {
         self.queue_upkeep(name, PAUSE, Leftovers::Rows(founder));
     }
@@ -77,8 +77,8 @@ impl MucService {
         self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All(reader));
     }
 
-    /// Queues a job that drops the safety copies of a room's rows (`own_rows`), or all its data if the room
-    /// has ended on all nodes.
+    /// Queues a job that tidies a room after nodes were absent. If the room has ended on all nodes, the job
+    /// deletes its data. If the room exists, the job only drops the safety copies of its rows (`own_rows`).
     pub(super) fn plan_review(&self, name: &BareJid) {
         self.queue_upkeep(name, PAUSE, Leftovers::AfterAbsence);
     }
@@ -149,7 +149,7 @@ impl MucService {
         self.finish_changes(name).await;
     }
 
-    /// Whether the room has ended on all nodes. Call it after `open_room` and `unite` have found no room.
+    /// Whether the room has ended on all nodes. The caller must first try to load it and merge its copies.
     async fn has_ended_for_all(&self, name: &BareJid) -> bool {
         // a row that cannot be decoded does not count as closed, although its room does not run either
         let is_closed = |row: &[u8]| {
@@ -184,7 +184,7 @@ impl MucService {
         self.wait_for_store(name, self.store_rows(name, changes)).await.ok()?;
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
         self.update_room(name, |state| {
-            // the occupants keep their affiliations, so they are told nothing
+            // the affiliations only move to other rows, so the step sends no stanzas
             state.home.rows = state.read_rows(RowAccess::of(&rows)).ok()?;
             let removals = accounts.iter().map(|one| RoomChange::Affiliation(one.clone(), None));
             let changes: Vec<RoomChange> = removals.collect();

@@ -48,8 +48,8 @@ impl MucService {
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
         let room = name.as_str();
         let changes = if vcard.is_empty() {
-            // also removes the row that says which room the vCard belongs to, or a namesake's vCard would
-            // later count as this room's
+            // `VCARD_MARK` says which room owns the vCard. If it stayed, a vCard that a namesake stores would
+            // count as this room's.
             vec![VCARDS.remove(room, &()), DETAILS.remove(room, VCARD_MARK)]
         } else {
             let mark = Granted(Detail(String::new()), self.founder_of(name).await?);

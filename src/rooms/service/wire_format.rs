@@ -366,7 +366,7 @@ fn room_that_a_released_version_opens_counts_as_opened() {
     let mut private = stored_room();
     private.settings.is_members_only = true;
     let row = encode_row(&private, founder, Creation(7));
-    // simulates a released version that makes the room non-private: it keeps the appended bytes unchanged
+    // An older version makes the room non-private: it rewrites the settings, but not the bytes after them.
     let mut opened = stored_room().encode();
     opened.extend_from_slice(&row[private.encode().len()..]);
     let rows = [row, opened, encode_row(&stored_room(), founder, Creation(7))];

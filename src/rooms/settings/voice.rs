@@ -3,9 +3,9 @@
 //! combination is a moderated room here. Scripts set the options one at a time, so an unmoderated room
 //! remembers which of the other three combinations it has.
 
-/// The field of an operator's request for ejabberd's `moderated`.
+/// The name under which an operator sets ejabberd's option `moderated`.
 pub const MODERATED: &str = "moderated";
-/// The field of an operator's request for ejabberd's `members_by_default`.
+/// The name under which an operator sets ejabberd's option `members_by_default`.
 pub const MEMBERS_BY_DEFAULT: &str = "members_by_default";
 /// The option that stores a [`VoiceReason`].
 pub(crate) const VOICE_REASON: &str = "{urn:jabiru:muc}voice";
@@ -36,7 +36,7 @@ impl VoiceReason {
         all.into_iter().find(|reason| reason.word() == word)
     }
 
-    /// The values of ejabberd's two options for a room with this reason.
+    /// Translates `is_moderated` and this reason back into ejabberd's two options.
     pub(crate) fn options(self, is_moderated: bool) -> [(&'static str, bool); 2] {
         [
             (MODERATED, is_moderated || self == Self::MembersByDefault),

@@ -52,7 +52,7 @@ impl FanOut {
         }
     }
 
-    /// Counts an occupant's presence with `bytes` of text, which all occupants get.
+    /// Counts the cost of sending all occupants a presence that has `bytes` of text.
     pub(crate) fn add_presence(&mut self, bytes: usize) -> Result<(), StanzaError> {
         self.add(self.sessions * (1 + bytes / STANZA_BYTES) + self.search)
     }
@@ -64,7 +64,7 @@ impl FanOut {
         )
     }
 
-    /// Counts the minimum cost of `count` affiliation changes, whether or not the accounts are in the room.
+    /// Counts what `count` affiliation changes cost at least, even if none of the accounts is in the room.
     pub(crate) fn add_affiliations(&mut self, count: usize) -> Result<(), StanzaError> {
         self.add(count * (self.seeing_sessions + self.search))
     }

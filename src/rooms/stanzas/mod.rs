@@ -163,7 +163,7 @@ pub(super) fn presence_to_others(
     occupant: &Occupant,
     details: &PresenceDetails,
 ) -> [RoomOutput; 2] {
-    // leaves the occupant out by its new nickname, because recipients are chosen at the end of the step
+    // recipients are chosen after the step, when the occupant already has its new nickname
     let except = details.new_nick.as_deref().unwrap_or(occupant.address.resource());
     let output = |recipients, sees_address| {
         let stanza = presence(state, occupant, details, (sees_address, false));
@@ -210,7 +210,6 @@ impl PresenceDetails {
         Self { leave_payload: Some(Bytes::new()), status_codes: vec![code], ..Self::default() }
     }
 
-    /// A copy whose only status code is `code`.
     pub(super) fn with_status(&self, code: u16) -> Self {
         Self { status_codes: vec![code], ..self.clone() }
     }
@@ -243,7 +242,6 @@ pub(super) fn not_in_room(address: &Jid, codes: &[u16]) -> Stanza {
     Stanza::new(kind, Some(address.clone()), None, x.to_bytes(CLIENT))
 }
 
-/// The `<item/>` of a user who has neither an affiliation nor a role.
 pub(super) fn exit_item() -> Element {
     Element::new("item", MUC_USER).attr("affiliation", "none").attr("role", "none")
 }

@@ -109,9 +109,8 @@ impl StepStanzas {
         }
     }
 
-    /// Prepares the replay of a step: removes each recipient whose address a different session has taken
-    /// since the step, according to the state `latest`. The new session could not recognise the stanzas as
-    /// repetitions.
+    /// Before a step is replayed, removes the recipients that have since entered again with a new session.
+    /// The new session could not tell that the stanzas are repetitions. `latest` is the room's current state.
     pub(crate) fn skip_later_logins(&mut self, latest: &RoomState) {
         let is_replaced = |listener: &Listener| {
             let occupant = latest.occupant_by_jid(&listener.jid);

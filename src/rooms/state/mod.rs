@@ -41,8 +41,8 @@ const DEDUP_IDS_MAX: usize = 1_024;
 /// this number plus twice the number of occupants.
 const ABSENT_CACHED_MAX: usize = 64;
 
-/// Encodes that `fork` is `None` when more data follows it. No version of the server can decode these bytes
-/// as a `Fork`.
+/// Stands for a missing fork in the encoded state, if other data follows. No version of the server can
+/// mistake these bytes for a `Fork`.
 const NO_FORK: [u8; 2] = [1, 0x80];
 
 /// Ends the encoded counters of the senders' rate limits if more data follows. No counter begins with this
@@ -73,8 +73,7 @@ impl PartialEq for AudienceCache {
 
 impl Eq for AudienceCache {}
 
-/// Marks, in the encoded state, a room that was loaded from disk while silent nodes might still have been
-/// running it (`HomeState::is_stand_in`). The byte follows `HomeState::unstored_tags`.
+/// `encode_fork` appends this byte after the tags if the room is a stand-in (`HomeState::is_stand_in`).
 const STAND_IN: u8 = 1;
 
 /// The complete state of a room.
@@ -116,9 +115,8 @@ pub struct RoomState {
     /// between nodes, it is encoded after `fork`.
     #[serde(skip)]
     pub(super) founder: Founder,
-    /// The former value of each setting, affiliation or subject that has changed since the last
-    /// replication. A merge after a network split needs these values to find what both copies of
-    /// the room had in common.
+    /// The old values of the settings, affiliations and subject whose changes the backup node does not have
+    /// yet. After a split, a merge uses them to find the last state that both copies had in common.
     #[serde(skip)]
     unreplicated: PreviousValues,
     /// The number of the latest step that has added to `unreplicated`, or 0.
@@ -168,7 +166,6 @@ impl RoomState {
         };
     }
 
-    /// The approximate sizes of the stored data, the occupants and the history.
     pub(super) fn sizes(&self) -> Sizes {
         self.sizes
     }
@@ -230,10 +227,10 @@ impl RoomState {
         RoomReader { founder: self.founder, tag: self.message_tag(), is_open }
     }
 
-    /// The tag with which a private room marks its archived messages, to hide them from namesakes
-    /// (`merge::namesakes`). Usually the tag is the founder. A temporary room has a tag of its own: if it is
-    /// lost before a merge, a namesake with the same founder must not show its messages. A locked room uses
-    /// the founder, because only the owner can speak there.
+    /// The tag that a private room puts on its archived messages, to hide them from namesakes
+    /// (`merge::namesakes`). Usually it is the founder. A temporary room derives a tag of its own, because it
+    /// can be lost before a merge. A namesake with the same founder must then not show its messages. While a
+    /// room is locked, only its owner can speak, so the founder is enough.
     pub(super) fn message_tag(&self) -> Founder {
         let is_temporary = !self.stored.settings.is_persistent && self.locked_since.is_none();
         if is_temporary && self.founder != Founder::ANY {
@@ -243,8 +240,8 @@ impl RoomState {
         }
     }
 
-    /// Returns the room's founder. If none is set yet (`service::clearing` can set one before the room is
-    /// created), computes it from the first owner in `room`.
+    /// Returns the room's founder. A new room has none yet, unless `service::clearing` has set one. The
+    /// founder is then computed from the first owner in `room`.
     pub(super) fn founder_with(&self, room: &StoredRoom) -> Founder {
         if self.founder == Founder::ANY {
             Founder::of(&self.jid, room.owners().next())
@@ -274,7 +271,6 @@ impl RoomState {
         self.occupants.values().filter(|occupant| occupant.sessions.is_empty())
     }
 
-    /// The number of sessions of all occupants.
     pub(super) fn session_count(&self) -> usize {
         self.nicks.len()
     }
@@ -289,8 +285,8 @@ impl RoomState {
         self.occupants.get(self.nicks.get(jid)?)
     }
 
-    /// The affiliation entry of an account or a domain. An entry in the table `MEMBERS` is found only if it
-    /// is cached: the account is an occupant, or `RowCache::learn` has read it for the current stanza.
+    /// The affiliation entry of an account or a domain. Does not read the table `MEMBERS`, only its cache.
+    /// That has the occupants, and the accounts that `RowCache::learn` has read for the current stanza.
     pub(super) fn entry(&self, account: &BareJid) -> Option<&AffiliationEntry> {
         self.stored.affiliations.get(account).or_else(|| self.home.rows.member(account))
     }
@@ -369,7 +365,7 @@ impl RoomState {
         if rates.is_empty() || self.nicks.is_empty() {
             return None;
         }
-        // uses a random id: with the stanza's id, the room would drop a resent stanza as a duplicate
+        // not the stanza's id, or the room would count the stanza as handled, and drop it if it is resent
         let dedup_id = DedupId::random();
         self.record_step(Some(dedup_id));
         Some(RoomStep { rates, ..RoomStep::new(dedup_id) })
@@ -486,7 +482,7 @@ impl ReplicatedState for RoomState {
         self.exists()
     }
 
-    /// Whether this copy has all steps of `other`. Checks only the last one, and assumes the earlier ones.
+    /// Whether this copy has all steps of `other`. If it has the last one, it is assumed to have the rest.
     fn includes(&self, other: &Self) -> bool {
         other.dedup_ids.back().is_none_or(|last| self.dedup_ids.contains(last))
     }

@@ -169,11 +169,11 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The value with which the room is compared when its row is written: only the fields that differ are
-    /// written. If it is `None`, the room is compared with the row as this node last read or wrote it.
+    /// A write of the room's row stores only the fields that differ from this value. Usually it is `None`,
+    /// and the row as this node last read or wrote it is used instead.
     ///
-    /// Only a step that merges two copies of the room sets it. Either copy might be on disk, so the value
-    /// combines the outdated fields of both copies, and all these fields are written.
+    /// A merge of two copies sets it, because either copy might be on disk. The value then has the outdated
+    /// fields of both copies, so that the write replaces them all.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// The owner's choice in a configuration form to turn the archive on (`true`) or off (`false`).
@@ -209,8 +209,8 @@ pub struct RoomStep {
     /// stanza is handled again when they are stored ([`row_access`](crate::rows::row_access)).
     #[serde(skip)]
     pub row_changes: Vec<DurableChange>,
-    /// The room as it will be after the request. The room service stores it in the room's own row, together
-    /// with `row_changes`. If it is not persistent, the row is removed, or replaced by `closed`.
+    /// The room as it will be after the request. The room service writes it to the room's row, together with
+    /// `row_changes`. If the room will not be persistent, the row is removed, or replaced by `closed`.
     #[serde(skip)]
     pub planned_room: Option<Box<StoredRoom>>,
     /// The fields of `planned_room` that are written even if this node's row already has the same values.
@@ -228,7 +228,7 @@ pub struct RoomStep {
     /// The archive id of the original message, if the stanza repeats one that the room has already sent.
     #[serde(skip)]
     pub original: Option<ArchiveId>,
-    /// Whether a loss of nodes has caused the step. The other side of a split might not make the same change.
+    /// Whether the step reacts to the loss of a node. Its stanzas might be true on only one side of a split.
     #[serde(skip)]
     pub is_one_sided: bool,
     /// The accounts and domains that this step newly allows to be notified of the room's later messages.

@@ -169,9 +169,8 @@ impl RoomState {
         room_events::event(&self.jid, node.word(), id, item).write()
     }
 
-    /// The events that tell each subscriber once that the room is about to be closed. They list their
-    /// recipients explicitly, because the subscribers' rows are deleted before another node could replay the
-    /// step.
+    /// Builds the events that announce the room's closing, one for each subscriber. The events name their
+    /// recipients, because another node might replay the step after the subscribers' rows are deleted.
     pub(crate) fn closing_events(&self, destroy: &Element, dedup_id: DedupId) -> Vec<RoomOutput> {
         let (mut by_config, mut by_system) = (Vec::new(), Vec::new());
         for (account, subscriber) in self.subscribers() {
@@ -202,7 +201,7 @@ fn item_id(dedup_id: impl Into<Option<DedupId>>, index: usize) -> String {
 }
 
 impl RoomHandler<'_> {
-    /// Sends subscribers an event that is not derived from a stanza to occupants.
+    /// Sends subscribers `item` as an event. Messages to occupants need no call: `events_of` wraps them.
     pub(super) fn send_event(&mut self, choice: SubscriberChoice, node: EventNode, item: &[u8]) {
         let id = item_id(self.input.dedup_id, self.step.outputs.len());
         let event = self.state.event(node, &id, item);

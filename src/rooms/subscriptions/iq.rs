@@ -150,8 +150,9 @@ impl RoomHandler<'_> {
         }
         let before = self.state.subscriber(&account).cloned();
         let mut changes = RowChanges::new(&self.state.jid, self.access);
-        // `stating` writes a tombstone even if there was no subscription, to override one from the other side
-        // of a split. That takes space, so it is done only for senders who are allowed to read the room.
+        // The other side of a split might have a subscription that this node lacks. To end that too,
+        // `stating` writes a tombstone anyway. Tombstones take space, so only senders who may read the room
+        // cause one.
         if self.state.home.rows.options.allows_subscription && self.may_read_room() {
             changes.stating(|changes| self.set_subscriber_row(changes, &account, None));
         } else {

@@ -84,8 +84,8 @@ impl RoomHandler<'_> {
         Ok(address.map(|one| one.resource().into()).unwrap_or_default())
     }
 
-    /// Plans the subscriptions that begin or end with the new affiliations `entries`, and adds their rows to
-    /// `changes`. The accounts' memberships must be in the cache (`learn`).
+    /// Finds the subscriptions that begin or end with the new affiliations `entries`, and adds their rows to
+    /// `changes`. The caller must first read the accounts' member rows into the cache, by calling `learn`.
     pub(crate) fn plan_for_entries(
         &self,
         entries: &[NewEntry<'_>],
@@ -133,9 +133,9 @@ impl RoomHandler<'_> {
         Ok(planned)
     }
 
-    /// Removes the rows of subscribers that `entries` and the new settings no longer allow in the room. Also
-    /// removes the rows of subscribers that had lost this right earlier, so that admitting such an account
-    /// again does not revive its subscription.
+    /// Ends the subscriptions of the accounts that `entries` or the new settings shut out of the room. Also
+    /// removes leftover rows of accounts that were shut out earlier. Otherwise their subscriptions would come
+    /// back if the room admitted them again.
     pub(crate) fn plan_endings(
         &self,
         entries: &[NewEntry<'_>],
@@ -169,7 +169,7 @@ impl RoomHandler<'_> {
         planned
     }
 
-    /// Announces the stored changes of subscriptions. The room reloads its subscribers before its next step.
+    /// Announces `changes` after they were stored. The room reloads its subscribers before its next step.
     pub(crate) fn announce_subscriptions(&mut self, changes: SubscriptionChanges) {
         let SubscriptionChanges { begun, ended } = changes;
         let count = begun.len() + ended.len();
@@ -213,7 +213,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Tells the subscribers of the event type `subscribers` that `account` has subscribed or unsubscribed.
+    /// Announces that `account` has subscribed or unsubscribed. `name` is `subscribe` or `unsubscribe`.
     pub(super) fn announce_subscriber(&mut self, name: &str, account: &BareJid, one: &Subscriber) {
         let node = EventNode::Subscribers;
         if self.state.subscriber_count(node) == 0 {
@@ -228,8 +228,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Adds a stored subscription to the cache, so that it already applies in this step. The account's
-    /// membership must be in the cache (`learn`).
+    /// Adds a stored subscription to the cache, so that it already applies in this step. The caller must
+    /// first read the account's member row into the cache, by calling `learn`.
     pub(super) fn list_subscriber(&mut self, account: &BareJid, subscriber: Subscriber) {
         let rows = &mut self.state.home.rows;
         let listed =

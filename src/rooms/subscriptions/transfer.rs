@@ -65,7 +65,8 @@ pub fn import(
     changes: &mut RowChanges<'_>,
 ) -> Vec<String> {
     let entries = room.find("subscriptions", MUC_SUB).into_iter().flat_map(Element::elements);
-    // a subscription without `since` begins now, because the accounts' archives have the earlier events
+    // An account's archive shows the room's messages from `since` on. The default is now, because the archive
+    // has its own copies of the earlier events.
     let now = micros(std::time::SystemTime::now());
     let mut remarks = Vec::new();
     for (index, entry) in entries.enumerate() {

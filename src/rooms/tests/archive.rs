@@ -10,7 +10,6 @@ use super::{RoomScenario, check, jid};
 
 const FIRST: ArchivePosition = ArchivePosition { micros: 10, number: 1 };
 
-/// The id that the room has assigned to a message.
 fn stanza_id(message: &[u8]) -> Option<String> {
     let message = Stanza::parse_bytes(message.to_vec().into()).expect("a message");
     let elements = message.elements().expect("elements");

@@ -58,7 +58,6 @@ pub(crate) struct RoomScenario {
     vcard: Option<Bytes>,
     /// The archived messages with their deduplication ids.
     archived: Vec<(u64, ArchivedRoomMessage)>,
-    /// The result of the last stanza.
     last: RoomStep,
 }
 

@@ -21,8 +21,8 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// Asks a room's home node to correct the lists of occupants that some clients show. The answer has those of
-/// their sessions that are not in the room. It is `None` if that node cannot open the room.
+/// Asks a room's home node to correct the lists of occupants that some clients show. The answer lists the
+/// viewers that are not in the room. It is `None` if the home node cannot open the room.
 pub(in crate::service) const CORRECT_LISTS: Service<DoubtfulLists, Option<Vec<Jid>>> =
     Service::new(53, "lists of occupants", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
@@ -43,7 +43,7 @@ pub(in crate::service) struct DoubtfulLists {
 }
 
 impl DoubtfulLists {
-    /// Returns the presence that corrects the clients' lists, and the sessions that are not in the room.
+    /// Returns two lists: presence for the viewers that are in the room, and the viewers that are not in it.
     fn compare(&self, state: &RoomState) -> (Vec<RoomOutput>, Vec<Jid>) {
         let (inside, outside): (Vec<Jid>, Vec<Jid>) =
             self.viewers.iter().cloned().partition(|jid| state.occupant_by_jid(jid).is_some());
@@ -63,7 +63,7 @@ impl DoubtfulLists {
 }
 
 impl Separations {
-    /// Records the occupants that `step` changes, so that the lists of clients that miss it can be corrected.
+    /// Records which occupants `step` changes. A client that misses the step gets their presence later.
     pub(in crate::service) fn note_changed_occupants(&self, name: &BareJid, step: &RoomStep) {
         for change in &step.changes {
             let address = match change {
@@ -84,7 +84,7 @@ impl Separations {
         }
     }
 
-    /// Asks rooms to correct the lists of occupants that this node's clients show. Returns whether all did.
+    /// Asks rooms to correct the lists of occupants of this node's clients. Returns `false` on any failure.
     pub(in crate::service) async fn correct_lists(&self, separation: &Separation) -> bool {
         let mut by_room = BTreeMap::<BareJid, BTreeMap<Jid, Arc<BoundSession>>>::new();
         for session in &separation.sessions {
@@ -122,9 +122,9 @@ impl Separations {
         let name = lists.room.as_str();
         let answer = self.service.modules.cluster.call_home(CORRECT_LISTS, name, &lists).await;
         let Ok(Some(outside)) = answer else { return false };
-        // Each session that was not in the room probes it, and learns from the answer whether it is an
-        // occupant. The call above might have overtaken the client's presence for entering, but a probe
-        // cannot.
+        // The room does not list these sessions, but the call above might have overtaken a client's presence
+        // for entering. A probe cannot overtake it, so each session probes the room to learn whether it is
+        // in.
         for session in outside.iter().filter_map(|jid| sessions.get(jid)) {
             self.service.probe_rooms(session, &DeliveryToken::default(), |room| room == name);
         }

@@ -1,24 +1,24 @@
-//! Lets a session remember which private room it is in, by a **mark** with that room's `Creation` number.
-//! With only the room's name, a non-private namesake would take the session for its occupant. The mark is a
-//! [`RoomFact`]. If the session forgets it, the room's next message or presence sets it again.
+//! A session in a private room remembers that room's `Creation` number as a **mark**. The room's name is not
+//! enough: an open namesake would take the session for one of its own occupants. The mark is a [`RoomFact`].
+//! If the session forgets it, the room's next message or presence sets it again.
 
 use jabiru_session_manager::dedup::{DedupWindow, RoomFact};
 use jabiru_session_manager::session::BoundSession;
 
 use crate::parts::creation::Creation;
 
-/// Returns the `Creation` of each private room named `room` that a session remembers, the latest last.
+/// Returns a session's marks for the rooms named `room`, the latest last.
 fn creations(known: &DedupWindow, room: &str) -> impl Iterator<Item = u32> {
     known.values_of(RoomFact::InPrivateRoom, room).filter_map(|value| value.try_into().ok())
 }
 
-/// Makes `session` remember that it is in the private room `room`. `creation` tells it from its namesakes.
+/// Marks `session` as an occupant of the private room with the name `room` and the number `creation`.
 pub(in crate::service) fn note(session: &BoundSession, room: &str, creation: Creation) {
     session.note_seen(RoomFact::InPrivateRoom(creation.0).id(room));
 }
 
-/// Makes `session` forget which private room named `room` it is in. Must be called when a room sends the
-/// session its own presence, because the session might have entered another room of that name.
+/// Removes the session's marks for the name `room`. Must be called whenever a room sends the session its own
+/// presence, because the session might have just entered a different room with that name.
 pub(in crate::service) fn forget(session: &BoundSession, room: &str) {
     let mut known = session.dedup_window();
     let outdated = Vec::from_iter(creations(&known, room));

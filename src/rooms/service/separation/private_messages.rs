@@ -1,5 +1,5 @@
-//! Stores the tags by which a room selects, in an archive that it shares with namesakes, the messages that
-//! were written while it was private (`namesakes`).
+//! Namesakes share one archive. So a private room tags the messages that it archives, and a room shows only
+//! the tagged messages that belong to it (`merge::namesakes`). This file stores which tags those are.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::service::MucService;
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 
 impl MucService {
-    /// Stores the tags that select the room's private messages in the archive, and waits only briefly. After
-    /// a failure, the next stanza tries again, even at another home node. Must run in the room's queue.
+    /// Writes the room's unstored tags to the store, and waits only briefly for the result. If the write
+    /// fails, the next stanza tries again, even at another home node. Must run in the room's queue.
     pub(in crate::service) async fn keep_private_messages(&self, name: &BareJid) -> Option<()> {
         let is_due = self.replicas.read(name.as_str(), |home| {
             !home.local.is_storing_tags && !home.state.home.unstored_tags.is_empty()
@@ -47,8 +47,8 @@ impl MucService {
         timeout(MERGED_ROW_TIME_MAX, task).await.ok().map(drop)
     }
 
-    /// Sends the backup node a new copy of the room if tags of its private messages are not stored yet,
-    /// because steps do not carry them. Must run in the room's queue, after its latest step was committed.
+    /// If the room has unstored tags, sends the backup node a whole new copy, because steps do not carry
+    /// tags. Must run in the room's queue, after its latest step was committed.
     pub(in crate::service) async fn copy_unstored_tags(&self, name: &BareJid) {
         if self.read_room(name, |state| state.home.unstored_tags.is_empty()) == Some(false) {
             self.replicas.renew_copy(name.as_str()).await;

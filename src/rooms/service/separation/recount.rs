@@ -22,7 +22,8 @@ use crate::rows::tables::{Counted, DETAILS, Detail, MEMBERS, REGISTRATIONS, WORN
 use crate::service::MucService;
 use crate::state::RoomState;
 
-/// The kinds of rows whose stored counts are corrected: these counts are shown, or compared with a limit.
+/// Only these counts are corrected, because they are shown or compared with a limit. `Wearers` counts the
+/// accounts that wear hats.
 const KINDS: [Counted; 3] = [Counted::Members, Counted::Registrations, Counted::Wearers];
 
 const PAGE_ROWS: usize = 1_000;
@@ -68,7 +69,7 @@ async fn count<V: RowValue>(
 }
 
 impl MucService {
-    /// Recounts a loaded room's rows, once for each change of the membership. Must run in the room's queue.
+    /// Recounts a loaded room's rows, once after each change of the cluster. Must run in the room's queue.
     pub(in crate::service) async fn recount(&self, name: &BareJid) {
         let founder = |state: &RoomState| {
             let has_rows = KINDS.iter().any(|kind| state.home.rows.may_have(*kind));

@@ -1,7 +1,7 @@
-//! Reunites rooms after a network split. A room might have removed occupants on one side, and must not report
-//! that to the clients of the other side. So a session is told that it is not in the room only after the
-//! copies are merged. Presence that might be true on only one side is dropped from the queues of adopted
-//! sessions, and `occupant_lists` sends the correct presence.
+//! Reunites rooms after a network split. One side might have removed occupants who are still in the room on
+//! the other side, and their clients must not be told that they have left. So a room merges its copies before
+//! it answers "you are not in the room". Likewise, the queue of an adopted session can have presence that was
+//! true on only one side. That presence is dropped, and `occupant_lists` sends the correct one.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -75,9 +75,9 @@ impl Separations {
         from.is_some_and(is_unknown) && needs_occupant(stanza) && !self.service.awaits_store(name)
     }
 
-    /// The node of the session that has sent this presence, if this node still counts that node as silent.
-    /// This can happen if a third node has forwarded the presence. Unavailable presence does not count,
-    /// because other nodes send it for lost sessions.
+    /// Returns the sender's node, if `input` is presence from a node that still counts as silent here. A
+    /// third node can have forwarded such presence. Returns `None` for unavailable presence, because other
+    /// nodes also send that on behalf of lost sessions.
     pub(in crate::service) fn silent_origin(&self, input: &RoomInput) -> Option<NodeId> {
         let owner = input.session_ref?.owner;
         let is_from_session = matches!(
@@ -88,8 +88,9 @@ impl Separations {
             .then_some(owner)
     }
 
-    /// Waits for the nodes that are about to join the cluster: their sessions, and their copies of the room,
-    /// are out of reach until then. Also waits for the node `caller`, which might still count as silent.
+    /// Waits briefly until joining nodes are members, so that the room can reach their sessions and copies.
+    /// `caller` is the node that the current stanza came from. If it still counts as silent, waits for it
+    /// too.
     pub(in crate::service) async fn wait_for_members(&self, name: &BareJid, caller: NodeId) {
         let (cluster, key) = (&self.service.modules.cluster, name.as_str());
         let arrival = Some(self.latest_arrival());
@@ -109,8 +110,9 @@ impl Separations {
         }
     }
 
-    /// Merges the other copies of a loaded room into this one, unless that was done since this node last met
-    /// another node. For `caller`, see [`Self::wait_for_members`]. Must run in the room's queue.
+    /// Merges the copies that other nodes have of a loaded room into this node's copy. Does so only once
+    /// after each arrival of a node. For `caller`, see [`Self::wait_for_members`]. Must run in the room's
+    /// queue.
     pub(in crate::service) async fn unite(
         &self,
         name: &BareJid,
@@ -142,9 +144,9 @@ impl Separations {
         self.unite(name, me).await.ok()
     }
 
-    /// Drops room presence that might be wrong from the queue of an adopted session. Presence that says that
-    /// the client itself has left is always dropped, because the session that gets the queue probes its
-    /// rooms. Other presence is dropped only if the lists of occupants will be corrected.
+    /// Drops room presence that might be wrong from the queue of an adopted session. The client's own exit is
+    /// always dropped: the session that takes the queue over probes its rooms, and so learns whether the exit
+    /// is true. Presence of other occupants is dropped only if `occupant_lists` will send the correct one.
     pub(in crate::service) fn drop_doubtful_presence(
         &self,
         session: &BoundSession,
@@ -153,8 +155,8 @@ impl Separations {
         let is_back = |node| self.service.modules.cluster.members().contains(node);
         let is_corrected = session.stream.adoption().is_some_and(|from| is_back(from.node))
             || self.service.modules.sessions.is_catching_up.load(Ordering::Relaxed);
-        // When the client's own unavailable presence is dropped, its earlier available presence is dropped
-        // too. The client might really have left, and would otherwise see itself as an occupant.
+        // If the client's own exit is dropped, the earlier presence of its entry must go too. Otherwise a
+        // client that has really left would get only the entry, and think that it is in the room.
         let mut exited: Vec<Jid> = Vec::new();
         for part in queue.iter_mut().rev() {
             for item in std::mem::take(*part).into_iter().rev() {

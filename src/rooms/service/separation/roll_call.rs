@@ -47,8 +47,8 @@ type Attendee = (ListedSession, bool);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Attendees {
     pub(in crate::service) present: Vec<Attendee>,
-    /// The sessions that the answering node has adopted, with the nodes of their originals. The caller might
-    /// already reach such a node again, and then ignores the adopted session.
+    /// For each adopted session, the node from which it was adopted. If that node answers too, the caller
+    /// ignores the adopted session.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "appended")]
     pub(in crate::service) adopted: Option<BTreeMap<SessionNumber, NodeId>>,
     /// The sessions that are in a private room, with the number that tells that room from its namesakes. Can
@@ -61,8 +61,8 @@ pub(in crate::service) struct Attendees {
 /// same moments, so that they share one cluster barrier. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many times a room asks about a session that is moving between nodes, before it leaves that session to
-/// its next check.
+/// How many times a room asks about a session that is moving between nodes. After that, the room keeps the
+/// session until the next roll call.
 const ROUNDS_MAX: usize = 60;
 
 /// How long after a merge a room might list the wrong one of two sessions with the same address. This is
@@ -86,7 +86,6 @@ impl ListedSession {
     }
 }
 
-/// The answers to [`ATTENDANCE`].
 #[derive(Debug, Default)]
 pub(in crate::service) struct Attendance {
     present: BTreeMap<Jid, Attendee>,
@@ -97,8 +96,8 @@ pub(in crate::service) struct Attendance {
 }
 
 impl Attendance {
-    /// Adds one node's list of its sessions in the room. Skips an adopted session if the node of the original
-    /// session is in `answered`.
+    /// Adds one node's answer. `answered` lists all nodes that have answered. An adopted session is skipped
+    /// if its original node is among them, because that node's answer counts instead.
     fn add(&mut self, answer: Attendees, answered: &[NodeId]) {
         let adopted = answer.adopted.unwrap_or_default();
         let private_rooms = answer.private_rooms.unwrap_or_default();
@@ -119,7 +118,7 @@ impl Attendance {
         self.present.get(jid).filter(|(_, is_confirmed)| *is_confirmed).map(|(listed, _)| listed)
     }
 
-    /// Whether the session with this address is in a private namesake of the room that `creation` identifies.
+    /// Whether the session `jid` is in a private room other than ours, which `creation` identifies.
     pub(super) fn is_in_private_namesake(&self, jid: &Jid, creation: Creation) -> bool {
         self.private_rooms.get(jid).is_some_and(|other| !other.is_same_as(creation))
     }
@@ -137,7 +136,6 @@ pub(in crate::service) fn disputed_sessions(ours: &RoomState, theirs: &RoomState
 #[derive(Debug)]
 pub(in crate::service) struct RollCall {
     service: ServiceRef,
-    /// Whether a task is about to check the occupants of all rooms.
     is_check_due: AtomicBool,
 }
 
@@ -160,8 +158,9 @@ impl RollCall {
         self.ask_attendance(name, jids).await
     }
 
-    /// Checks in all rooms of this node whether the occupants' sessions are still in the room. Needed after
-    /// other nodes had given this node up: a room might have ended on their side, leaving no copy to merge.
+    /// Checks that the occupants of all rooms on this node are still there. Called when other nodes had given
+    /// this node up. Occupants might have left on their side, and if the room then ended there, no copy is
+    /// left from which a merge could learn of these exits.
     pub(in crate::service) fn check_all_rooms(self: &Arc<Self>) {
         if self.is_check_due.swap(true, Ordering::Relaxed) {
             return;
@@ -237,7 +236,8 @@ impl RollCall {
         answer
     }
 
-    /// Of the sessions on which two copies of a room differ, returns those that their nodes say have left.
+    /// Asks the nodes of the `disputed` sessions whether these are still in the room. Returns those that have
+    /// left. A session is disputed if the two copies of the room disagree about it.
     pub(in crate::service) async fn find_leavers(
         &self,
         theirs: &RoomState,
@@ -256,14 +256,15 @@ impl RollCall {
             !present.contains_key(&one.jid) && sessions.all(|it| nodes.contains(&it.owner))
         });
         if !listed.is_empty() {
-            // brings the session table up to date, so that `repeat_exit` finds the other side's adoptions
+            // waits for the other side's rows in the session table, where `repeat_exit` looks for adoptions
             self.service.modules.cluster.barrier().await;
         }
         listed
     }
 
-    /// Builds a second unavailable presence for a resumed or adopted session that has left the room. Older
-    /// presence from the queue of an adopted session might have shown the client as an occupant again.
+    /// Tells a client again that it has left the room, if its session was resumed or adopted. The queue of an
+    /// adopted session might have delivered older presence after the exit, so that the client thinks it is
+    /// back.
     pub(in crate::service) fn repeat_exit(
         &self,
         ListedSession { jid, address, .. }: &ListedSession,
@@ -274,9 +275,9 @@ impl RollCall {
         Some(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid.clone()]), exit))
     }
 
-    /// Whether the session `ended` might still exist, because its end was only presumed when its node fell
-    /// silent. `reporter` is the node that has reported the end: `None` if the report was forwarded, and this
-    /// node if it was retried.
+    /// Whether the session `ended` might still exist: other nodes also report an end when the session's node
+    /// is only silent. `reporter` is the node that has reported the end. For a forwarded report it is `None`,
+    /// and for a retried report it is this node.
     fn may_be_presumed(&self, ended: SessionRef, reporter: Option<NodeId>) -> bool {
         reporter != Some(ended.owner)
             || ended.owner == self.service.router.me()
@@ -323,7 +324,7 @@ impl RollCall {
                 || self.may_be_presumed(it.session_ref, reporter)
                     && end.stanza.to.as_ref() == Some(&it.address)
         })?;
-        // asks the surviving session's node again later, because that session might be about to end too
+        // the surviving session might be about to end too, so a roll call checks it again later
         self.call_roll(name, vec![from.clone()]);
         let stanza =
             empty_presence(PresenceType::Probe, from.clone(), Some(survivor.address.clone()));
@@ -364,7 +365,7 @@ impl RollCall {
         });
     }
 
-    /// Tells the nodes of the sessions in `open` that the room lists them. Returns those to try again.
+    /// Runs one round of a roll call for the sessions in `open`. Returns those that need another round.
     async fn call_round(&self, name: &BareJid, mut open: Vec<Jid>) -> Vec<Jid> {
         let cluster = &self.service.modules.cluster;
         let mut by_node: BTreeMap<NodeId, Vec<ListedSession>> = BTreeMap::new();
@@ -407,8 +408,8 @@ impl RollCall {
                     let Some(session) = session.filter(|it| !it.stream.is_handed_over()) else {
                         continue;
                     };
-                    // the room must confirm the exit of a resumed or adopted session, because the session's
-                    // queue might have told the client that it is still an occupant
+                    // A resumed or adopted session might have delivered old presence that shows the client as
+                    // an occupant. So the room must confirm the exit to this client.
                     let is_continued = session.row().flags & CONTINUED != 0;
                     // holds the lock, so that a new entry of the client cannot overtake this exit
                     let sent_presence = session.sent_presence();
@@ -417,8 +418,9 @@ impl RollCall {
                         leave(is_continued);
                     }
                     drop(sent_presence);
-                    // Probes the room, so that it records the client's new session. If the room lists the
-                    // client under a wrong nickname, its answer makes the client enter again.
+                    // Sends the room a presence probe, from which it learns the client's current session. If
+                    // the room has the wrong nickname for the client, its answer makes the client enter
+                    // again.
                     if !is_there || only != session_ref {
                         let is_asking = |room: &str| room == address.bare_str();
                         self.service.probe_rooms(&session, &DeliveryToken::default(), is_asking);

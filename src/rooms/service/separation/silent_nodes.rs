@@ -46,17 +46,17 @@ use crate::service::separation::awaited::{
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// For this long after a node falls silent, any room is assumed to be possibly running there; afterwards,
-/// only the rooms whose home node or backup node it was. Without this limit, one dead host would keep the
-/// occupants of every lost room waiting. Unmeasured default.
+/// For this long after a node falls silent, the service assumes that any room might be running there. Later
+/// it assumes this only of the rooms whose home node or backup node it was. Without the limit, one dead host
+/// would keep the occupants of every lost room waiting. Unmeasured default.
 const ANY_ROOM_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// How often this node checks whether a silent node was removed from the cluster. Unmeasured default.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When a room whose nodes are silent is loaded from disk, each readmitted session gets the archived messages
-/// up to this age, which covers a standstill of the session's node. It gets older messages when the silent
-/// nodes are back. Unmeasured default.
+/// When a stand-in readmits a session, it sends the session the archived messages up to this age. That covers
+/// a standstill of the session's node. Older messages follow when the silent nodes are back. Unmeasured
+/// default.
 const UNDELIVERED_SECONDS_MAX: u64 = 60;
 
 /// The id of a presence probe that tells a room that the sender's node has stopped waiting for silent nodes.
@@ -72,7 +72,7 @@ struct SilentNode {
     name: NodeName,
     /// The cluster members just before the node fell silent. `None` if that was before this node started.
     members: Option<Arc<ClusterMembers>>,
-    /// When it fell silent, until [`ANY_ROOM_TIME`] is over.
+    /// When the node fell silent. Becomes `None` after [`ANY_ROOM_TIME`].
     since: Option<Instant>,
 }
 
@@ -93,16 +93,14 @@ impl SilentNode {
     }
 }
 
-/// The silent nodes, on which rooms might still be running.
 #[derive(Debug, Default)]
 struct SilentNodes {
     nodes: Vec<SilentNode>,
     awaited: AwaitedByRoom,
-    /// Whether the task `watch_silent_nodes` is running.
     is_watched: bool,
     /// Whether a node was given up, and the rooms have not been told yet.
     has_lost_one: bool,
-    /// The oldest node that this node has asked which sessions of silent nodes the rooms wait for.
+    /// The node that `inherit_awaited` has last asked for its records of lost sessions.
     inherited_from: Option<NodeId>,
 }
 
@@ -115,9 +113,9 @@ impl SilentNodes {
         self.nodes.iter().any(|node| node.may_have(room, now))
     }
 
-    /// Forgets the nodes that are back, have restarted or were removed. Returns `true` if rooms must now be
-    /// told to stop waiting for a node, which is postponed while any node has been silent for less than
-    /// `ANY_ROOM_TIME`.
+    /// Forgets the nodes that are back, have restarted or were removed. Returns `true` if it is time to tell
+    /// the rooms to stop waiting for a node. That time comes only when all remaining nodes have been silent
+    /// for `ANY_ROOM_TIME`.
     fn review(&mut self, now: &ClusterMembers, is_removed: impl Fn(&NodeName) -> bool) -> bool {
         self.nodes.retain(|node| !now.contains(node.id));
         self.nodes.retain_mut(|node| {
@@ -171,8 +169,8 @@ impl Separations {
         self.review_silent_nodes(now);
     }
 
-    /// Starts to ask the oldest node which lost sessions the rooms wait for. Does nothing if this node has
-    /// already asked that node or an older one.
+    /// Fetches, in the background, the oldest node's records of lost sessions. Does nothing if this node is
+    /// the oldest, or has already asked that node or an older one.
     fn inherit_awaited(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         let asked = silent.inherited_from.unwrap_or(now.me());
@@ -202,8 +200,8 @@ impl Separations {
         if silent_nodes.is_empty() {
             return;
         }
-        // Records that the presence of these occupants has changed, so that clients' lists get corrected
-        // later (`occupant_lists`). The nodes that saw the occupants leave might all restart before that.
+        // Marks these occupants as changed, so that `occupant_lists` later sends their presence to clients.
+        // The nodes that saw them leave have marked them too, but might all restart before then.
         for address in records.iter().flat_map(|(_, record)| record.addresses()) {
             self.service.router.presence.note_change(address);
         }
@@ -255,7 +253,7 @@ impl Separations {
     fn review_silent_nodes(&self, now: &ClusterMembers) {
         let mut silent = self.silent_nodes.lock();
         for back in silent.nodes.iter().filter(|it| it.members.is_none() && now.contains(it.id)) {
-            // has clients' lists of occupants corrected: the nodes that saw the exits might have restarted
+            // marks the occupants as changed, for the same reason as in `add_inheritance`
             for (_, record) in silent.awaited.records_of(|node| node == back.id) {
                 record
                     .addresses()
@@ -285,7 +283,7 @@ impl Separations {
         });
     }
 
-    /// Whether `room`, if no reachable node has it, might be running on a silent node.
+    /// Whether a silent node might be running `room`. Does not check whether a reachable node has the room.
     pub(in crate::service) fn has_silent_nodes(&self, room: &str) -> bool {
         let now = self.service.modules.cluster.members();
         let before = self.service.members.lock().clone();
@@ -293,9 +291,9 @@ impl Separations {
         is_new || self.silent_nodes.lock().may_have(room, &now)
     }
 
-    /// If the room was loaded from disk because its nodes are silent, readmits the sender of `input`,
-    /// provided that its session counts itself as an occupant. Returns `true` if the sender has to wait
-    /// instead. Must run in the room's queue.
+    /// Lets a stand-in readmit the sender of `input`, if the sender's session says that it is in the room.
+    /// Returns `true` if the room cannot check the sender's right to enter, so that the sender has to wait.
+    /// Must run in the room's queue.
     pub(in crate::service) async fn recall_or_wait(
         &self,
         name: &BareJid,
@@ -352,9 +350,9 @@ impl Separations {
         false
     }
 
-    /// Makes the room wait for the return of a session on a silent node, where the client might still be
-    /// connected. Acts only if `input` reports that the session was adopted, or that it or the adopted
-    /// session has ended.
+    /// Records a session on a silent node as lost, so that the room can readmit it later: its client might
+    /// still be connected there. Does so if `input` reports that another node has adopted the session, or
+    /// that the original or the adopted session has ended.
     pub(in crate::service) fn follow_adoption(&self, name: &BareJid, input: &RoomInput) {
         let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some()) else {
             return;
@@ -409,8 +407,9 @@ impl Separations {
         }
     }
 
-    /// Tells all nodes the room's present and recent occupants, because clients on silent nodes might still
-    /// show them. Runs once for each change of the cluster's nodes, or if no lost session is recorded.
+    /// Sends all nodes the list of the room's present and recent occupants, whom clients on silent nodes
+    /// might still show. Skips this if the room has a record, and has sent the list since the cluster last
+    /// changed.
     fn note_listed(&self, name: &BareJid) {
         let now = Some(self.service.modules.cluster.members());
         let is_new = self.service.replicas.update(name.as_str(), |home| {
@@ -436,7 +435,8 @@ impl Separations {
         self.change_awaited(name, AwaitedChange::Kept(kept.flatten()));
     }
 
-    /// Updates the record of the room's lost sessions after `step`. `is_unloaded`: the room is now unused.
+    /// Applies `step` to the record of the room's lost sessions. `is_unloaded` says that the room is unused
+    /// after the step.
     pub(in crate::service) fn note_step(&self, name: &BareJid, step: &RoomStep, is_unloaded: bool) {
         let is_recorded = || self.silent_nodes.lock().awaited.knows(name);
         if !step.removed.is_empty() && is_recorded() {
@@ -450,7 +450,7 @@ impl Separations {
         let has = |is_meant: fn(&RoomChange) -> bool| step.changes.iter().any(is_meant);
         let is_temporary = |state: &RoomState| !state.stored.settings.is_persistent;
         if is_unloaded && step.has_room_ended && has(|it| matches!(it, RoomChange::Settings(_))) {
-            // a room that ends with a change of its settings was destroyed (`RoomState::close`)
+            // the room was destroyed: `RoomState::close` changes the settings in the room's last step
             self.change_awaited(name, AwaitedChange::Destroyed);
         } else if is_unloaded {
             let emptied =
@@ -461,14 +461,14 @@ impl Separations {
         } else if has(|it| matches!(it, RoomChange::Occupant(_)))
             && self.service.read_room(name, is_temporary) == Some(true)
         {
-            // Sends the room's occupants and state to all nodes again. An entering session's node might still
-            // have those of a former room of this name.
+            // A session might have just entered, and its node might still have the record of an earlier room
+            // of this name. So all nodes get this room's occupants and state again.
             self.note_listed(name);
         }
     }
 
-    /// Removes ended accounts from this node's records of lost sessions and their rooms. Otherwise a restored
-    /// temporary room would give their affiliations to new accounts of these names.
+    /// Removes ended accounts from this node's records of lost sessions. A temporary room can be restored
+    /// from these records, and would otherwise give the old affiliations to new accounts with the same names.
     pub(in crate::service) fn end_recorded_accounts(
         &self,
         ended: &EndedAccounts,
@@ -482,7 +482,7 @@ impl Separations {
             );
             for (room, jid) in silent.awaited.sessions() {
                 let account = jid.bare();
-                // skips anonymous accounts, which count as ended even while their node is only silent
+                // skips anonymous accounts: they look ended as soon as their node is silent, but might return
                 if ended.contains(&account) && !is_guest(account.as_str()) {
                     named.insert(account);
                     sessions.push((room.clone(), jid.clone()));
@@ -494,7 +494,7 @@ impl Separations {
             self.silent_nodes.lock().awaited.end_affiliations(&unused);
         }
         for (room, jid) in sessions.into_iter().filter(|(_, jid)| unused.contains(&jid.bare())) {
-            // tells all nodes, because a report that the session is lost might still be on its way to them
+            // tells all nodes, because they might only now be getting the record of this lost session
             self.change_awaited(&room, AwaitedChange::Removed(vec![jid]));
         }
         Ok(())
@@ -537,13 +537,14 @@ impl Separations {
         silent.awaited.take(&room, &nodes)
     }
 
-    /// Collects the room's lost sessions that are reachable again and still count themselves as occupants.
+    /// Takes the room's lost sessions from the records of all nodes. Returns those that are reachable again
+    /// and say that they are still in the room.
     async fn collect_returning(&self, name: &BareJid) -> Awaited {
         let cluster = &self.service.modules.cluster;
         let nodes: Vec<NodeId> = cluster.members().iter().map(|it| it.node.id).collect();
-        // A temporary or password-protected room that was loaded in place of one on silent nodes cannot
-        // readmit sessions by itself. So it also asks for the sessions that were adopted, because the copy of
-        // the room that has seen the adoptions is out of reach.
+        // A stand-in that is temporary or has a password cannot check who may enter, so it relies on the
+        // records. It asks for those of adopted sessions too, because only the room's copy on the silent
+        // nodes has seen these adoptions.
         let with_adopted = self.service.read_room(name, |state| {
             let settings = &state.stored.settings;
             state.home.is_stand_in && !(settings.is_persistent && settings.password.is_empty())
@@ -608,7 +609,7 @@ impl Separations {
         }
         if let Some(vacant) = vacant {
             self.service.update_room(name, |state| {
-                // resets the step numbers in the restored history: the room now counts its steps anew
+                // the restored room counts its steps anew, so the history's old step numbers no longer apply
                 state.history.iter_mut().for_each(|past| past.step = 0);
                 if !state.exists() {
                     vacant.restore(state);
@@ -625,9 +626,8 @@ impl Separations {
     async fn take_back(&self, name: &BareJid, lost: LostSession) -> Option<()> {
         let session = lost.occupant.sessions.first()?.clone();
         let rows = self.service.modules.durable.load(name.as_str()).await.ok()?;
-        // A session that a room readmits after being loaded from disk also gets the latest messages. They
-        // might have been in transit when both of the room's nodes fell silent, and no other node resends
-        // them.
+        // A stand-in also sends the readmitted session the latest messages. These might have been in transit
+        // when both of the room's nodes fell silent, and no other node resends them.
         let now = self.service.modules.durable.cluster_time_millis() / 1_000;
         let loaded_since = (session.is_recalled()
             && self.service.history_checks.catches_up(name)(&session.jid))
@@ -659,8 +659,8 @@ impl Separations {
         Some(())
     }
 
-    /// Removes the sessions that the room has readmitted after it was loaded from disk, and tells them so.
-    /// Their clients show occupants that no node knows any more, and only entering again corrects that.
+    /// Removes the sessions that a stand-in has readmitted, and tells their clients. These clients still show
+    /// the occupants from before the silence. No node knows those any more, so the clients must enter again.
     async fn dismiss_recalled(&self, name: &BareJid) {
         let dismiss = |state: &mut RoomState| {
             let mut recalled = Vec::<SessionRef>::new();

@@ -9,7 +9,8 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::service::MucService;
 
-/// Returns the node from which the stanza of `token` came, if it would resend it after losing this node.
+/// Returns the node that has sent the stanza of `token` and still keeps it. If that node gives this one up,
+/// it sends the stanza again elsewhere.
 pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
     match token.duty() {
         Some(Duty::Ack(ack_duty, _)) if !ack_duty.is_released() => Some(ack_duty.from()),
@@ -18,8 +19,8 @@ pub(in crate::service) fn keeper_of(token: &DeliveryToken) -> Option<NodeId> {
 }
 
 impl MucService {
-    /// Whether other nodes have taken over `stanza` during a standstill of this node. First waits for them to
-    /// report whether they had given this node up. `keeper` is the node that would resend the stanza.
+    /// Whether other nodes have taken over `stanza` while this node stood still. After a standstill, waits
+    /// until they have reported whether they gave this node up. `keeper` is the result of `keeper_of`.
     pub(in crate::service) async fn is_withdrawn(
         &self,
         stanza: &Stanza,
@@ -31,8 +32,8 @@ impl MucService {
         let absences = &self.router.adoption.absences;
         standstill.settled().await;
         absences.wait_for_reports().await;
-        // Finds the nodes that have reported, since the standstill began, that they had given this node up.
-        // Earlier reports do not count: one that was sent before this stanza can still arrive after it.
+        // Only reports that have arrived since the standstill began count. An earlier report is about an
+        // earlier absence, even if it has arrived after this stanza.
         let given_up_by = absences.given_up_by(first.start);
         let is_withdrawn = match keeper {
             Some(keeper) => given_up_by.contains(&keeper),
@@ -45,9 +46,9 @@ impl MucService {
         is_withdrawn
     }
 
-    /// Whether `stanza` is a request to a room from a client that has moved to one of the nodes `given_up_by`
-    /// while this node was absent. Such a client has repeated the request or has got an error. Any other
-    /// client still waits for the answer.
+    /// Whether `stanza` is a request to a room, and its client has meanwhile moved to a node in
+    /// `given_up_by`. A client that has moved has repeated the request there, or has got an error. Other
+    /// clients still wait.
     async fn has_requester_moved(&self, stanza: &Stanza, given_up_by: &[NodeId]) -> bool {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
         let is_of_client = from.resource().is_some() && self.modules.serves(from.domain());
