@@ -54,8 +54,8 @@ use crate::preview::Preview;
 use crate::settled_call::SettledCall;
 use crate::unread_rows::{RowsRead, UnreadRows, read_contacts};
 
-/// When an event cannot be sent because a read has failed, it is unknown when its change was made. So once
-/// the read succeeds, events are sent again from this long before the failure. This is an unmeasured default.
+/// A failed read can hold back the event for a change, and we do not know when that change was made. So the
+/// events are later sent again, starting this long before the failure. Unmeasured default.
 const EVENT_AGE_MICROS: u64 = 10_000_000;
 
 /// Description of an extension, for service discovery and for `docs/reference/protocols.md`.
@@ -118,8 +118,7 @@ pub struct Modules {
     pub administrators: Administrators,
     /// The domains of components that may upload files.
     pub uploading_domains: BTreeSet<Box<str>>,
-    /// For each domain of a component, the domains to which the component is limited. An empty set means no
-    /// limit.
+    /// Maps each component's domain to the domains on which it may act. An empty set allows all.
     pub component_reach: BTreeMap<Box<str>, BTreeSet<Domain>>,
     /// This node's data directory.
     pub data_dir: PathBuf,
@@ -149,7 +148,7 @@ pub struct Modules {
     pub shared: hyper::http::Extensions,
     /// Changes of accounts that failed in an extension, but that a database might still commit.
     pub unanswered: UnansweredChanges<(BareJid, LateCheck)>,
-    /// The accounts for which presence or events were held back: see [`Self::note_unread`].
+    /// Accounts whose presence or events wait because their rows could not be read ([`Self::note_unread`]).
     pub unread: UnreadRows,
     /// The rules that [`Self::may_reach`] applies.
     pub reach_rules: ReachRules,
@@ -214,10 +213,11 @@ pub enum Effect {
     SendMessage(Stanza),
     /// Writes this stanza to these sessions, unchanged and without routing it.
     Write(Vec<SessionRef>, Stanza),
-    /// Deletes the record of this roster change once the stanzas of the following effects have arrived.
+    /// Like `Identify`, for a roster change that is stored as unfinished. When the stanzas of the following
+    /// effects have reached their recipients, the router deletes that row.
     Finish(UnfinishedChange),
-    /// Sets the id of the change that causes the following subscription stanzas. Their deduplication ids are
-    /// derived from that id. [`Self::Finish`] has this effect too.
+    /// Names the roster change that causes the following subscription stanzas. The router derives their
+    /// deduplication ids from this id.
     Identify(ChangeId),
     /// Sends the presence of all sessions of `account` to `viewer`.
     SendPresence {
@@ -226,8 +226,8 @@ pub enum Effect {
         /// The address that gets the presence.
         viewer: Jid,
     },
-    /// Sends a contact unavailable presence from sessions that came online while the contact was losing the
-    /// right to see them.
+    /// Hides sessions that came online just as a contact lost the right to see them. The contact may have got
+    /// their presence, so it gets unavailable presence from them.
     HideSessions(EndOfRight),
     /// Sends an event of a PEP node to all clients that have asked for events of this PEP node and
     /// may read it.
@@ -383,9 +383,9 @@ impl Modules {
         self.per_domain().get(domain)
     }
 
-    /// The domain of accounts to which a name of this server belongs. That is the name itself, the domain
-    /// that lists the name in its own `[muc] domains`, or the closest parent domain. Returns `None` for a
-    /// service that all domains share.
+    /// Returns the domain of accounts that owns the domain `name`. A domain of accounts owns itself. A
+    /// service belongs to the domain that lists it in its own `[muc] domains`, or else to its closest parent
+    /// domain. Returns `None` for a service that all domains share.
     pub fn owner_of(&self, name: &str) -> Option<&str> {
         self.settings::<DomainOwner>(name).name.as_deref()
     }
@@ -518,8 +518,8 @@ pub trait Extension: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Returns pushes with the current state of all that `account` has changed in `period`, in which nodes
-    /// were apart. The caller has loaded the account's rows.
+    /// Nodes were apart in `period`, so sessions may have missed changes of `account`. Returns pushes with
+    /// the current state of whatever changed then. The caller has loaded the account's rows.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -533,8 +533,8 @@ pub trait Extension: fmt::Debug + Send + Sync {
         Ok(Vec::new())
     }
 
-    /// The addresses of the subscribers that `account` has blocked in `period`. The caller has loaded the
-    /// account's rows.
+    /// Returns the contacts that were subscribed to the presence of `account`, and that it has blocked in
+    /// `period`. The router hides the account's sessions from them. The caller has loaded the account's rows.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -671,7 +671,7 @@ pub trait AccountEndListener: fmt::Debug + Send + Sync {
     }
 
     /// Called on every node. Removes references to the `ended` accounts from this node's own state, and from
-    /// `holders`: the accounts and rooms that any `begin` has returned, if this is their home node.
+    /// `holders`. These are the holders that have their home node here, as found by any listener's `begin`.
     fn on_each_node(
         self: Arc<Self>,
         router: Arc<dyn RouterHandle>,
@@ -691,8 +691,8 @@ pub trait OfflineClientHooks {
     /// message may be reported twice or not at all.
     ///
     /// `messages` parses each message on demand, so an extension should not advance the iterator unless it
-    /// needs the content. `receipt` returns a guard: while the extension keeps the guard, the senders get no
-    /// acknowledgement. The guard is empty if the senders cannot be made to wait.
+    /// needs the content. To delay the acknowledgements to the senders, call `receipt` and keep the guard
+    /// that it returns. The guard has no effect if the senders cannot be made to wait.
     fn messages_waiting(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -702,9 +702,9 @@ pub trait OfflineClientHooks {
         receipt: &dyn Fn() -> Transit,
     );
 
-    /// Reports that a chat room has new messages for `account`. The devices with the resources `present`
-    /// already have them. `latest` is the last message by another author, and has passed
-    /// [`Modules::may_reach`]. Called only if [`Self::wants_archived_messages`] returns `true`.
+    /// Reports that a chat room has new messages for `account`. `present` lists the resources of the devices
+    /// that already have them. `latest` is the last message that the account has not written itself, and has
+    /// passed [`Modules::may_reach`]. Called only if [`Self::wants_archived_messages`] returns `true`.
     fn room_messages_waiting(
         &self,
         router: &Arc<dyn RouterHandle>,
@@ -733,9 +733,9 @@ pub trait OfflineClientHooks {
     /// Reports, on any node, that `reader` might have read a conversation of its account. `reader` is a
     /// client, or the account if the client is not known.
     ///
-    /// A user marks a conversation as read by replying or by sending a marker. So this is called for every
-    /// message on its way into the archive of its sender or of a room, and `is_reading` says whether the
-    /// message has that effect. The caller keeps the returned guard until the message is stored.
+    /// A reply or a marker marks a conversation as read. So this is called for every message on its way into
+    /// its sender's or a room's archive, and `is_reading` says whether this message counts. The caller drops
+    /// the returned guard when the message is stored, which tells the extension that it can act.
     fn conversation_read(
         &self,
         modules: &Arc<Modules>,
@@ -891,7 +891,8 @@ pub trait PresenceHooks {
 pub struct Separation {
     /// The period, with a margin for the time that it took to notice the separation.
     pub period: Period,
-    /// This node's sessions that must catch up. They have their missed messages, and are in no contest.
+    /// This node's sessions that must catch up. They have already got their missed messages, and no contest
+    /// for their streams is running.
     pub sessions: Vec<Arc<BoundSession>>,
     /// The sessions and occupants whose presence changed on any side of the split, by account or room.
     pub changed: BTreeMap<BareJid, BTreeSet<FullJid>>,

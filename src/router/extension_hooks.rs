@@ -107,7 +107,7 @@ impl ExtensionHooks {
     /// Checks the size of a message that enters the cluster here, and reports it as a server event. The
     /// sender is not acknowledged until the event is stored. On an error, the caller must refuse the message.
     ///
-    /// The event also waits for the id that an archive gives the message. The recipient's archive reports its
+    /// The event includes the message's archive ids, so it waits for them. The recipient's archive sends its
     /// id through `context.archive_id`, and the sender's archive through the returned channel.
     #[inline]
     pub(super) fn admit_message(
@@ -120,7 +120,7 @@ impl ExtensionHooks {
         let Some(listener) = events.listener_for(EventKind::MessageSent) else { return Ok(None) };
         let mut ids = AwaitedArchiveIds::default();
         let is_archived = is_conversation(message.kind) && self.router.archive_routing().is_some();
-        // the recipient comes first, because a message to one's own account is archived only as received
+        // recipient first: a message to one's own account is archived only once, as a received message
         let [of_recipient, of_sender] = [&message.to, &message.from].map(|party| {
             let is_account =
                 |jid: &&Jid| jid.local().is_some() && self.modules.serves(jid.domain());
@@ -134,7 +134,7 @@ impl ExtensionHooks {
         Ok(of_sender.filter(ArchiveIdSender::is_awaited))
     }
 
-    /// Checks that a message fits into the archives of its accounts or its room.
+    /// Checks that a message is not too large for the archives of its sender and its recipient.
     pub(super) fn check_size(&self, message: &Stanza) -> Result<(), StanzaError> {
         let has_archive = |jid: &Jid| {
             let is_account = is_conversation(message.kind) && self.modules.serves(jid.domain());
@@ -154,7 +154,6 @@ impl ExtensionHooks {
         }
     }
 
-    /// Tells the extensions that this node has created an account.
     pub(super) fn welcome_account(&self, account: &BareJid) {
         let router = self.router.handle();
         for extension in self.router.local_router.extensions() {
@@ -233,7 +232,8 @@ impl ExtensionHooks {
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
         let members = self.modules.cluster.members();
-        // also sends to absent nodes: the envelope is returned, and its event is kept for their sessions
+        // An envelope for an absent node comes back, and this node then keeps the event until the absent node
+        // returns. So absent nodes are addressed too.
         let absent = self.router.adoption.absences.nodes().into_iter();
         let absent = absent.filter(|node| !members.contains(*node));
         for node in members.others().map(|member| member.node.id).chain(absent) {
@@ -335,9 +335,9 @@ impl ExtensionHooks {
         drop(self.begin_reading(reader, &|| true));
     }
 
-    /// Like [`Self::report_reading`], for a message from `reader` that is about to be archived. The caller
-    /// keeps the returned guard until the message is stored. `is_reading` says whether the message marks its
-    /// conversation as read.
+    /// Like [`Self::report_reading`], for a message from `reader` that is about to be archived. `is_reading`
+    /// says whether the message marks its conversation as read. Drop the returned guard when the message is
+    /// stored: the extensions wait for that.
     pub fn begin_reading(&self, reader: &Jid, is_reading: &dyn Fn() -> bool) -> Transit {
         let mut reading = Transit::default();
         for hooks in self.router.local_router.offline_client_hooks() {
@@ -397,14 +397,13 @@ impl ExtensionHooks {
         hooks.any(|hooks| hooks.can_wake(&self.modules, client))
     }
 
-    /// Tells the extensions that a stream has begun to wait for its disconnected client, which can be woken.
+    /// Tells the extensions that a client that can be woken has disconnected, and its stream now sleeps.
     pub fn report_sleeping_stream(&self, client: &FullJid) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.stream_sleeps(&self.router.handle(), client);
         }
     }
 
-    /// Tells the extensions that a sleeping stream of this node has gone to another session.
     pub(super) fn report_moved_stream(&self, client: &FullJid) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.stream_moved(client);

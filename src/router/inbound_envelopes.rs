@@ -119,9 +119,9 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles a command that needs no delivery token. The command either carries a stanza for many
-    /// recipients, or asks for an action such as closing sessions. The envelope is acknowledged when this
-    /// function has returned, and the backup nodes have what it has written to sessions.
+    /// Handles a command that needs no delivery token: a stanza for many recipients, or an action such as
+    /// closing sessions. The caller acknowledges the envelope when the backup nodes have all that this
+    /// function has written to sessions.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
             EnvelopeCommand::Presence(accounts) => {
@@ -206,8 +206,9 @@ impl Router {
             Ok(unpacked) => unpacked,
             Err(error) => return warn!(%error, "dropped a returned envelope: unreadable header"),
         };
-        // `Stored` and `Unarchived` are retried as `Sessions`. That is enough, because an adopted session
-        // reads the mailbox, and so learns which of its messages are stored there.
+        // `Stored` and `Unarchived` are `Sessions` with extra information for the mailbox and for
+        // confirmations. A retry can do without it: an adopted session reads the mailbox, and sees there what
+        // is stored.
         if let EnvelopeCommand::Stored(all) | EnvelopeCommand::Unarchived(all) = &header.command {
             let plain =
                 EnvelopeHeader { command: EnvelopeCommand::Sessions(all.clone()), ..header };
@@ -236,7 +237,7 @@ impl Router {
         }
     }
 
-    /// Handles a returned envelope, or the part of it whose recipient sessions no node has adopted.
+    /// Handles a returned envelope. If some of its sessions were adopted, it covers only the others.
     pub(crate) fn handle_undelivered(&self, returned: ReturnedEnvelope) {
         if let Some(service) = self.service_with_command(&returned.header.command) {
             return service.handle_returned_envelope(returned);
@@ -247,8 +248,8 @@ impl Router {
         let (context, sent) = retry_context(&header, envelope_token, reason);
         let (hops, is_repeated) = (context.hops, context.is_repeated);
         match header.command {
-            // Later messages of the same sender might be stored already, because they went straight to the
-            // new home node. So a message (`time != 0`) is marked as repeated, which puts it before them.
+            // The sender's later messages went straight to the new home node, and might be stored already.
+            // Marking this message as repeated puts it before them. `time` is 0 for requests and the like.
             EnvelopeCommand::HomeNode { time, is_repeated: was_repeated } => {
                 let is_repeated = is_repeated || was_repeated || time != 0;
                 let context =
@@ -267,7 +268,7 @@ impl Router {
                 self.reroute_unwritten(vec![OutboxItem::new(stanza, token)]);
             }
             EnvelopeCommand::Archive { party, time, .. } => {
-                // if the home node has refused the message, this node archives it
+                // if the envelope was refused, `HOPS_MAX` stops further forwarding, so this node archives it
                 let is_refused = matches!(reason, ReturnReason::Full | ReturnReason::TooLarge);
                 let hops = if is_refused { HOPS_MAX } else { hops };
                 // marked as repeated, so that it keeps its order with messages that might be archived already
@@ -300,8 +301,8 @@ impl Router {
                 context.token.forwarded();
             }
             EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
-            // `retry_context` has dropped the envelope's token, which tells the sender of the session copies
-            // that they have not arrived
+            // Nothing to retry. `retry_context` has dropped the envelope's token, and from that the task that
+            // sent the copies learns that they have not arrived.
             EnvelopeCommand::SessionCopies => context.token.returned(),
             // the node that had adopted the sessions of `lost` is now lost too
             EnvelopeCommand::ForAdopted(lost) => {
@@ -320,8 +321,8 @@ impl Router {
             | EnvelopeCommand::ResendPresence
             | EnvelopeCommand::FetchOffline(_)
             | EnvelopeCommand::EndSessions(_) => context.token.returned(),
-            // the sessions that would get the PEP event were lost with the node; the account's new home node
-            // asks contacts on other servers for their presence itself
+            // `PepEvent` was for sessions that were lost with the node. `RemotePepClient` is not needed
+            // either: the account's new home node asks contacts on other servers for their presence.
             EnvelopeCommand::PepEvent { .. } | EnvelopeCommand::RemotePepClient => {
                 context.token.returned()
             }

@@ -158,7 +158,8 @@ impl Deref for RouterRef {
     }
 }
 
-/// What [`Router::plan`] has decided for a stanza. Handovers of sessions wait until the plan is dropped.
+/// What [`Router::plan`] has decided for a stanza. While the plan exists, no handover of a session can end,
+/// because the plan may have chosen that session.
 pub struct RoutePlan<'a> {
     /// `None` if the account does not exist.
     plan: Result<Option<DeliveryPlan>, StoreError>,
@@ -184,8 +185,8 @@ pub struct UnfinishedWork {
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
     pub offline_deliveries: usize,
-    /// Envelopes to other nodes that are not acknowledged yet, plus the handovers of sessions that
-    /// have more to send.
+    /// Envelopes to other nodes that are not acknowledged yet, plus the sessions that are still forwarding
+    /// stanzas to their successors.
     pub unacknowledged_envelopes: usize,
     /// Connections to other servers whose queues still contain stanzas.
     pub links: usize,
@@ -281,8 +282,8 @@ impl Router {
         self.modules.durable.wait_for_rows_of_lost_nodes().await;
     }
 
-    /// Like [`Self::wait_for_lost_node_changes`], but only for the changes that have already reached this
-    /// node. It asks no other node, so a silent node cannot delay the messages that wait for it.
+    /// Waits until those changes of a lost node that have already reached this node are on its disk. Unlike
+    /// [`Self::wait_for_lost_node_changes`], it asks no other node, so a silent node cannot delay the caller.
     pub async fn flush_after_loss(&self) {
         self.node_changes.wait_for_lost_node().await;
     }
@@ -383,7 +384,6 @@ impl Router {
         self.return_to_sender(&stanza, context, StanzaCondition::RemoteServerNotFound.into());
     }
 
-    /// Routes a stanza that is addressed to an account of this server, by bare or full JID.
     fn deliver_to_account(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
         if context.is_first {
             self.order.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver);
@@ -482,7 +482,8 @@ impl Router {
                     .map(session_ref)
                     .collect();
                 let mut copies = Vec::new();
-                // errors that the server generates are routed without `is_first`, but need carbon copies too
+                // Carbons are made when a message is first routed. The server's own errors need them too, but
+                // do not have `is_first` set.
                 let is_new_error =
                     stanza.kind == Kind::Message(MessageType::Error) && context.tried.is_empty();
                 if context.is_first && is_message || is_new_error {

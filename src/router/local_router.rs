@@ -27,7 +27,6 @@ pub struct LocalRouter {
     /// Maps the first label of a subdomain, such as `upload`, to the index in `extensions` of the
     /// extension that answers there.
     by_subdomain: HashMap<&'static str, usize>,
-    /// Hooks that change or copy every message.
     message_hooks: Vec<Arc<dyn MessageHooks>>,
     /// Positions in `extensions` of the extensions that have `OfflineClientHooks`.
     offline_client_hook_indexes: Vec<usize>,
@@ -77,7 +76,6 @@ impl LocalRouter {
         }
     }
 
-    /// Returns the extension that answers IQ requests in the namespace of `child`.
     fn extension_for(&self, child: &ChildName) -> Option<&dyn Extension> {
         Some(self.extensions.get(*self.by_namespace.get(&*child.ns)?)?.as_ref())
     }

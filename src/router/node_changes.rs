@@ -80,8 +80,8 @@ impl NodeChanges {
         let is_home_candidate = members.is_home_candidate();
         let was_home_candidate = self.was_home_candidate.swap(is_home_candidate, Ordering::Relaxed);
         if is_home_candidate && !was_home_candidate {
-            // This node's disk may have offline messages that no other node had. Only a home node tells
-            // sessions to fetch their messages, and this node could not be a home node until now.
+            // This node has just become able to be a home node. Its disk may have offline messages that no
+            // other node had, so it now tells the sessions of its accounts to fetch them.
             current.iter().for_each(|node| self.router.offline.handle_joined_node(*node));
         }
         // the home nodes of accounts may have changed: a node has joined or left, or its disk has failed

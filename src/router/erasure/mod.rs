@@ -51,20 +51,20 @@ use self::recent::RecentErasures;
 use crate::RouterRef;
 use crate::archive::chat_retraction::Retraction;
 
-/// Asks a node to call [`ErasureListener::on_each_node`]. The deadline is shorter than that of commands that
-/// change an account. The listeners keep running after it.
+/// Asks a node to call [`ErasureListener::on_each_node`]. This request times out sooner than a command that
+/// changes an account. A timeout does not stop the listeners.
 const ERASE: Service<(Vec<Erasure>, Telling), Result<(), ChangeError>> =
     Service::new(240, "erasure of texts", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(8))
         .repeatable()
         .since(Protocol::V6);
 
-/// Whether a node learns of erasures at once or afterwards. Part of the protocol between nodes.
+/// When a node is told of erasures. Part of the protocol between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Telling {
-    /// When the texts are deleted.
+    /// The node is told while the texts are being deleted.
     AtOnce,
-    /// When the node has become a member. By then it might have messages that are newer than the erasures.
+    /// The node was away, and is told when it joins. It may have got newer messages since the erasures.
     Late,
 }
 
@@ -133,8 +133,9 @@ impl Erasures {
         if erasures.is_empty() {
             return;
         }
-        // The joining node applies an erasure to mailboxes only if it is for a single message. A wider one
-        // could delete too much: if a room has no archive, nothing shows which of its messages are newer.
+        // Clearing `readers` keeps an erasure away from the mailboxes of a room's readers. Only the erasure
+        // of a single message is safe there. A wider one could delete newer messages too: if the room has no
+        // archive, the joining node cannot tell which messages are newer.
         for erasure in erasures.iter_mut().filter(|it| !matches!(it.scope, Scope::Message(_))) {
             erasure.readers.clear();
         }
@@ -193,8 +194,8 @@ impl Erasures {
         }
         while !erasures.is_empty() {
             let has_lost_node = self.tell_nodes(&erasures).await;
-            // If a node was lost, repeats the erasures that affect mailboxes, because its mailboxes now have
-            // other home nodes. Nodes that take over its other texts check them against the recent erasures.
+            // If a node was lost, its mailboxes have new home nodes, so erasures for mailboxes are sent
+            // again. Its other texts need no repeat: the nodes that take them over apply the recent erasures.
             erasures.retain(|erasure| has_lost_node == Ok(true) && !erasure.readers.is_empty());
             result = result.and(has_lost_node.map(drop));
         }
@@ -209,7 +210,7 @@ impl Erasures {
         for (node, answer) in cluster.call_all(ERASE, &(erasures.to_vec(), Telling::AtOnce)).await {
             result = result.and(match answer {
                 Ok(result) => result,
-                // this node is configured to speak the older protocol, so it calls its listeners directly
+                // this node is set to an older protocol without `ERASE`, so it calls its listeners directly
                 Err(CallError::OlderVersion) if node.id == self.router.me() => {
                     self.hear(erasures.to_vec(), Telling::AtOnce).await
                 }
@@ -232,7 +233,8 @@ impl Erasures {
         }
     }
 
-    /// Carries out an erasure on all nodes in the background, and keeps `receipt` until that is done.
+    /// Carries out an erasure on all nodes in the background. `receipt` is a guard that is dropped
+    /// afterwards, so that the caller can delay the confirmation of a retraction until then.
     pub fn raise_later(self: &Arc<Self>, erasure: Erasure, receipt: Transit) {
         let (this, owner) = (Arc::clone(self), erasure.owner.clone());
         let queue = format!("erasures {owner}");
@@ -245,8 +247,8 @@ impl Erasures {
         }
     }
 
-    /// If the unarchived `message` is a retraction, erases the retracted message for `party`, which is the
-    /// sender or the recipient.
+    /// Handles a `message` that goes to no archive. If it is a retraction, erases the copies of the retracted
+    /// text that are kept for `party`, the sender or the recipient.
     pub(crate) fn note_unarchived(self: &Arc<Self>, message: &Stanza, party: Option<&Jid>) {
         let Some(account) = party.filter(|_| Retraction::may_be_in(message)).map(Jid::bare) else {
             return;

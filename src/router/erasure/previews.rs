@@ -10,7 +10,8 @@ use super::{ErasureSet, Erasures, TextCopy};
 use crate::preview::Preview;
 
 impl ErasureSet {
-    /// Clears the text of `preview` if it is erased. The preview must be older than these erasures.
+    /// Clears the text of `preview` if this set erases its message. Use this only for a preview that existed
+    /// before the erasures arrived.
     pub fn erase_preview(&self, account: &BareJid, preview: &mut Arc<Preview>) {
         self.erase_kept_since(account, preview, 0);
     }
@@ -31,8 +32,8 @@ impl ErasureSet {
 }
 
 impl Erasures {
-    /// Removes the texts of previews for `account` whose messages were erased while the previews were on
-    /// their way.
+    /// Applies the recent erasures to previews for `account` that have just arrived. Their messages may have
+    /// been erased while the previews were on their way.
     pub fn check_previews<'a>(
         &self,
         account: &BareJid,

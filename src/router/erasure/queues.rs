@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct SessionQueues {
     router: RouterRef,
-    /// The erasures of rooms that wait for the next search of all queues, as any may have a room's messages.
+    /// Erasures that wait for the next search. A room's messages can be in any queue, so all are searched.
     waiting: Mutex<ErasureSet>,
     /// Locked during a search. The value is the earliest time for the next search.
     turn: tokio::sync::Mutex<Instant>,

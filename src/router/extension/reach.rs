@@ -27,16 +27,16 @@ use crate::room_events::NODE_PREFIX;
 
 /// How a sender is about to reach a person.
 ///
-/// A stanza is checked once with `FromAccount`, `FromOutside` or `FromApplication`, where it enters the
-/// cluster, so rules can count it there. The other ways can be checked any number of times. With a database,
-/// the caller should have loaded the rows of the accounts concerned.
+/// Where a stanza enters the cluster, it is checked exactly once, as `FromAccount`, `FromOutside` or
+/// `FromApplication`. So a rule can count stanzas there. The other variants may be checked repeatedly. With a
+/// database, the caller should first load the rows of the accounts concerned.
 #[derive(Debug, Clone, Copy)]
 pub enum Way<'a> {
     /// An account of this server sends a stanza, by a client, a component or the API.
     FromAccount(&'a Stanza),
     /// Another server or a component sends a stanza.
     FromOutside(&'a Stanza),
-    /// An API client makes a room send a message to an address outside the domains of the API token.
+    /// An API client makes a room send a message, and the API token does not cover the recipient's domain.
     FromApplication {
         /// The room's message.
         stanza: &'a Stanza,
@@ -44,9 +44,8 @@ pub enum Way<'a> {
         /// any number of rooms.
         domain: &'a Jid,
     },
-    /// A stanza arrives for an account, and goes to its sessions, their carbon copies, its archive or its
-    /// mailbox. A room's history, its events, results from its archive and what a session catches up on
-    /// arrive in the same way.
+    /// A stanza is about to go to an account's sessions (also as a carbon), its archive or its mailbox. This
+    /// includes a room's history, events and archive results, and stanzas that a session catches up on.
     ToAccount(&'a Stanza),
     /// An encoded message or presence is about to be written to a session of this node. Only this node
     /// knows the session's state, such as the rooms that it has entered.
@@ -81,7 +80,7 @@ pub enum Way<'a> {
         account: &'a BareJid,
         /// The user who asks for it.
         user: &'a Jid,
-        /// The room, or the address of the node.
+        /// The address of the room or of the pubsub node.
         room: &'a BareJid,
     },
 }

@@ -77,7 +77,7 @@ impl Verdict {
 impl Refusal {
     /// Returns the error stanza for the sender of `message`, or `None` if the sender is not told.
     pub fn answer(&self, message: &Stanza) -> Option<Stanza> {
-        // a room's message gets no error, because the room would then remove the occupant
+        // a room gets no error, because it would remove the occupant to whom it has sent the message
         let is_of_room = message.kind == Kind::Message(MessageType::Groupchat)
             && message.to.as_ref().is_some_and(|to| to.resource().is_some());
         match self {

@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 
 use crate::filtering::decision::{Decision, Verdict};
 
-/// How many of the filter's decisions run in parallel for one sender, so that its delay does not add up over
-/// a burst. A further decision, and its time limit, begins when one of these ends. Unmeasured default.
+/// How many decisions run in parallel for one sender, so that a burst does not wait for the filter once per
+/// message. A further decision waits its turn, and its time limit starts only then. Unmeasured default.
 const PARALLEL_MAX: usize = 8;
 
 /// Only this many items at the front of a queue have their decisions started or polled.

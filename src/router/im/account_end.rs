@@ -1,8 +1,8 @@
 //! Cancels the subscriptions, pending requests and pre-approvals that other accounts have with a removed
 //! account. The removed account stays in their rosters.
 //!
-//! The removal itself sends such cancellations to the contacts in the removed account's roster, also on other
-//! servers. This listener handles the local accounts that they do not reach, or that are not in that roster.
+//! The removal itself sends cancellations to everyone in the removed account's roster, also on other servers.
+//! This listener covers the local accounts that are not in that roster, or whose cancellation did not arrive.
 
 use std::sync::Arc;
 

@@ -24,7 +24,6 @@ pub fn priority(stanza: &Stanza) -> i8 {
     priority.and_then(|priority| priority.own_text().trim().parse().ok()).unwrap_or(0)
 }
 
-/// Converts the type of a subscription stanza to the corresponding type of presence.
 pub(super) fn presence_type(request: SubscriptionStanza) -> PresenceType {
     match request {
         SubscriptionStanza::Subscribe => PresenceType::Subscribe,
@@ -71,7 +70,7 @@ pub fn unavailable_presence(
     farewells(modules, account, before.jid.as_jid(), Effect::RouteUnlessBlocked)
 }
 
-/// Like [`unavailable_presence`], when the account blocks an address.
+/// Like [`unavailable_presence`], for an address that the account is blocking. The block does not stop it.
 pub fn unavailable_presence_at_block(
     modules: &Modules,
     account: &BareJid,
@@ -98,8 +97,8 @@ fn farewells(
     effects
 }
 
-/// Returns an effect that sends presence from the bare address of an account. Unlike
-/// [`unavailable_presence`], it shows no sessions to a contact that may never have been subscribed.
+/// Returns an effect that sends presence from the account's bare address. This reveals no sessions, so it is
+/// safe even if the contact was never subscribed.
 pub(crate) fn of_account(kind: PresenceType, account: &BareJid, to: &BareJid) -> Effect {
     Effect::Route(empty_presence(kind, account.clone().into(), Some(to.clone().into())))
 }

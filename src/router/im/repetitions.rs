@@ -1,6 +1,6 @@
-//! Lets roster sets and subscription stanzas be repeated safely after the loss of a home node. Two extra rows
-//! are stored with a change: a *mark* that its request was handled (`accounts/handled_requests`), and a
-//! record that stays until clients and the contact are told of the change (`accounts/unfinished_changes`).
+//! Lets roster sets and subscription stanzas be repeated safely after the loss of a home node. A change is
+//! stored with two extra rows. The *mark* says that the request was handled (`accounts/handled_requests`).
+//! The *unfinished* row stays until clients and the contact have been told (`accounts/unfinished_changes`).
 
 use jabiru_accounts::handled_requests::{Author, ContactRequest, RequestId};
 use jabiru_accounts::subscription::SubscriptionState;

@@ -81,7 +81,8 @@ impl Extension for Roster {
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx.modules, &account, &query).await,
                 _ => {
-                    // waits briefly for roster rows from the other side of a split; later ones cause pushes
+                    // Roster changes from the other side of a split may still be arriving, so this waits
+                    // briefly. A change that arrives after the wait reaches the client as a push.
                     cx.modules.offline.wait_for_sync().await;
                     get(cx.modules, &account, query.attribute("ver"))
                 }
@@ -142,7 +143,7 @@ impl Roster {
         check_text_bytes(modules, account, &before, &after)?;
         let unfinished = unfinished_push(modules, account, (&before, &after), 1);
         let stated = ContactParts { item: modules.durable.may_be_stale(), subscription: false };
-        // a set that changes nothing is not recorded as handled: some clients set all items at each login
+        // saves a write if the set changes nothing, because some clients set all their items at each login
         let mark = request.row(account, true).filter(|_| stated.item || after != before);
         let notes = notes(unfinished.as_ref(), mark);
         modules.contacts.save(account, &before, &after, stated, notes).await?;
@@ -164,7 +165,8 @@ fn answer_again(
         return Err(StanzaCondition::ItemNotFound.into());
     }
     let contact = modules.contacts.own_contact(account, jid)?;
-    // sends the pending stanzas of a contact's removal again, so that later requests cannot overtake them
+    // If the set has removed a contact, the stanzas that tell the contact may not have arrived yet. They are
+    // sent again now, so that later requests cannot overtake them.
     let mut effects_after = Vec::new();
     for (_, change) in modules.durable.loaded(account.as_str())?.all(&UNFINISHED)? {
         if change.id == request.change_id() {
@@ -218,8 +220,7 @@ pub(super) fn is_full(modules: &Modules, account: &BareJid) -> Result<bool, Stor
     Ok(modules.contacts.roster_summary(account)?.items >= modules.roster_items_max)
 }
 
-/// Refuses a change of a contact by which the names and groups of a roster exceed their limit. A
-/// change that makes them shorter is always allowed.
+/// Refuses a change that makes the roster's names and groups too long in total. Shortening is always allowed.
 pub(super) fn check_text_bytes(
     modules: &Modules,
     account: &BareJid,
@@ -235,7 +236,6 @@ pub(super) fn check_text_bytes(
     Ok(())
 }
 
-/// The error for an attempt to add a contact to a full roster.
 pub(super) fn full_roster_error() -> StanzaError {
     StanzaError::from(StanzaCondition::ResourceConstraint).with_text("the roster is full")
 }
@@ -255,8 +255,8 @@ fn own_additions(
     if wanted.name == shared.name {
         wanted.name.clear();
     }
-    // stores an item even without additions if the contact has a subscription of its own, so that the contact
-    // stays in the roster when the account leaves the group
+    // If there is a subscription apart from the shared group, even an empty item is stored. It keeps the
+    // contact in the roster when the account leaves the group.
     let is_own =
         wanted != RosterItem::default() || before.subscription != ContactSubscription::default();
     is_own.then_some(wanted)
@@ -312,8 +312,8 @@ fn unfinished_removal(
     change.with_id(id)
 }
 
-/// Stores the removal of a contact, and returns its pushes. The caller must send the stanzas for the contact
-/// after the pushes.
+/// Stores the removal of a contact, and returns the roster pushes. The caller must send these pushes first,
+/// and then the stanzas that end the subscriptions.
 pub(super) async fn store_removal(
     modules: &Modules,
     account: &BareJid,
@@ -332,9 +332,9 @@ pub(super) async fn store_removal(
     Ok((confirmation, effects))
 }
 
-/// Builds the record from which the next home node sends the roster push, if this node is lost first. Returns
-/// `None` if no push is due, or if the account has only the `asking_count` sessions that asked for the
-/// change: after the loss of a node, these sessions repeat the request or log in again.
+/// Builds a record that lets the next home node send the roster push if this node is lost. Returns `None` if
+/// no push is due, or if all of the account's sessions have asked for the change (`asking_count` is their
+/// number). Such a session needs no record: after the loss, it repeats its request or logs in again.
 pub(super) fn unfinished_push(
     modules: &Modules,
     account: &BareJid,
@@ -350,9 +350,10 @@ pub(super) fn unfinished_push(
     })
 }
 
-/// Answers a repeated removal whose contact is already deleted, although the request is not recorded as
-/// handled. A lost node might have stored the removal without that record, for lack of quota, and sent no
-/// stanzas. The former state is unknown, so both subscriptions are cancelled, which is harmless (§A.3).
+/// Finishes the removal of a contact that a lost node may have left half done. The contact is deleted, but
+/// the repeated request is not marked as handled. The lost node may have lacked the quota for that mark, and
+/// may have sent no stanzas. We no longer know which subscriptions existed, so both are cancelled. Cancelling
+/// one that did not exist is harmless (§A.3).
 async fn finish_removal(
     modules: &Modules,
     account: &BareJid,
@@ -363,7 +364,7 @@ async fn finish_removal(
     let state = modules.contacts.merge_shared(account, contact.clone()).subscription.state;
     let mut kinds = vec![PresenceType::Unsubscribe];
     kinds.extend((!state.has_from() && jid != account).then_some(PresenceType::Unavailable));
-    // sends no `unsubscribed` if the contact has asked to subscribe since then: that would refuse it
+    // if the contact has sent a new `subscribe` since the removal, `unsubscribed` would refuse that request
     kinds.extend((!state.is_pending_in()).then_some(PresenceType::Unsubscribed));
     let effects_after =
         Vec::from_iter(kinds.into_iter().map(|kind| presence::of_account(kind, account, jid)));

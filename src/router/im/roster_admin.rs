@@ -103,7 +103,8 @@ pub async fn set_with_subscription(
         let item = roster::read_item(config, item)?;
         modules.durable.refresh(account.as_str()).await?;
         let before = modules.contacts.own_contact(&account, &contact)?.subscription;
-        // if the subscription is unchanged, `state` becomes `None`, so that pending requests are kept
+        // Setting a state clears pending requests and pre-approvals. So if the subscription stays the same
+        // and has any of these, `set_contact` gets `None`.
         let is_changed = (before.state.has_to(), before.state.has_from()) != (has_to, has_from);
         let state = SubscriptionState::of(has_to, has_from);
         let is_plain = before == ContactSubscription { state, ..ContactSubscription::default() };

@@ -3,8 +3,8 @@
 //! how a request changes the state of a subscription.
 //!
 //! `is_repeated` means that the account's former home node was lost while it had the request. That node might
-//! have changed the subscription without sending the stanzas. For marks and unfinished rows, see
-//! `repetitions`.
+//! have changed the subscription without sending the stanzas. `repetitions` explains the rows that guard
+//! against this.
 
 use jabiru_accounts::contact::{Contact, ContactSubscription, RosterItem};
 use jabiru_accounts::contacts::ContactParts;
@@ -65,7 +65,8 @@ async fn send_marked(
     let mut after = before.clone();
     let mut sent = before.subscription.state.send(request);
     if is_repeated {
-        // the lost home node may have changed the state without notifying the contact
+        // The lost home node may have stored the new state without routing the stanza. The stanza now changes
+        // nothing, but the contact still needs it.
         sent.is_routed |= match request {
             SubscriptionStanza::Subscribed => before.is_subscriber(),
             SubscriptionStanza::Unsubscribed => !before.is_subscriber(),
@@ -74,7 +75,8 @@ async fn send_marked(
     }
     if marked.was_handled() {
         sent.state = before.subscription.state;
-        // `subscribe` is routed even if the subscription exists, because the contact might have lost it
+        // A request that was handled before is routed again only if it still agrees with the state. But
+        // `subscribe` is also routed if the subscription exists, because the contact might have lost it.
         let asks_again = request == SubscriptionStanza::Subscribe && sent.state.has_to();
         sent.is_routed &=
             marked.change_id() != 0 && (asks_again || still_holds(stanza, sent.state));
@@ -100,10 +102,10 @@ async fn send_marked(
     let (old, new) = (before.subscription.state, after.subscription.state);
     let was_handled = marked.was_handled();
     trace!(%account, %contact, %request, is_repeated, was_handled, %old, %new, "request sent");
-    // If this node's rows might be outdated, stores `unsubscribe` and `unsubscribed` even if they change
-    // nothing here, to end a subscription that only the other side of a split knows. That is not done for the
-    // other two types, because a subscription needs the contact's consent. Nor is it done if the row lets the
-    // contact see presence, because writing the row could restore what the other side has revoked.
+    // The other side of a split may have a subscription that this node does not know. To end it, the row is
+    // written for `unsubscribe` and `unsubscribed` even if nothing changes here. The other two types force no
+    // write, because a subscription needs the contact's consent. A row that lets the contact see presence is
+    // not forced either: writing it could restore a right that the other side has revoked.
     let grants = after.is_subscriber() || after.subscription.is_approved;
     let subscription = !is_wanted && !grants && !was_handled && modules.durable.may_be_stale();
     let stated = ContactParts { item: false, subscription };
@@ -209,15 +211,17 @@ async fn receive_marked(
     trace!(%account, %contact, %request, was_handled, %old, %new, "request received");
     let repeats = |kind: SubscriptionStanza| is_repeated && request == kind;
     let asks_again = repeats(SubscriptionStanza::Subscribe);
-    // the lost home node might have accepted an invitation without sending the account's own `subscribe`
+    // An account subscribes back to a contact that it has invited. The lost home node might have stored that
+    // state without sending the account's `subscribe`.
     let may_owe_request = asks_again && !was_handled && new == SubscriptionState::FromPendingOut;
     let own_request = (subscribes_back || may_owe_request).then_some(SubscriptionStanza::Subscribe);
     let is_local = modules.serves(contact.domain());
-    // no `unsubscribed` in reply to a local contact: it could be taken as refusing its next request
+    // A local contact gets no automatic `unsubscribed`. If it has sent a new `subscribe` meanwhile, it would
+    // take this reply for a refusal.
     received.reply.take_if(|reply| is_local && *reply == SubscriptionStanza::Unsubscribed);
-    // If a local contact refuses, the account sends it `unsubscribe`. A repeat of the account's `subscribe`
-    // might have reached the contact after the refusal, and would otherwise stay pending there, although the
-    // account would ignore its approval.
+    // If a local contact refuses the account's `subscribe`, the account answers `unsubscribe`. A repeat of
+    // the `subscribe` might have reached the contact after the refusal. Without the answer, that repeat would
+    // stay pending, and the contact could approve a request that the account no longer has.
     let withdraws = request == SubscriptionStanza::Unsubscribed
         && old != new
         && is_local
@@ -227,10 +231,10 @@ async fn receive_marked(
         let kind = presence::presence_type(answer);
         presence::empty_presence(kind, account.clone().into(), Some(contact.clone().into()))
     }));
-    // The change may be stored with a row in `UNFINISHED`, from which the next home node sends its stanzas if
-    // this node is lost. A local sender normally has such a row itself, and repeats its request. It might
-    // have none for a second `subscribe` after the first was ignored, or for an `unsubscribe` that changes
-    // only the recipient's roster. In those cases the recipient stores the row.
+    // If this node is lost, a row in `UNFINISHED` lets the next home node send the stanzas of this change. A
+    // local sender normally has its own row and repeats its request, so the recipient needs none. The
+    // recipient does need a row where the sender might have none: for a second `subscribe` after the first
+    // was ignored, and for an `unsubscribe` that changes only the recipient's roster.
     let is_one_sided = request == SubscriptionStanza::Unsubscribe
         && old != new
         && is_local
@@ -258,8 +262,8 @@ async fn receive_marked(
     if received.is_delivered || (asks_again && new.is_pending_in()) {
         effects.push(Effect::Write(recipient_sessions(modules, &account, request), stanza.clone()));
     }
-    // A repeated `subscribe` causes no second push. It changes the roster item only if it is approved
-    // automatically, and then the change's row in `UNFINISHED` makes the next home node send the push.
+    // A repeated `subscribe` needs no second push. Usually `subscribe` does not change the roster item. An
+    // automatic approval does, but it leaves a row in `UNFINISHED`, and the next home node pushes from that.
     let pushes_again = is_repeated && !asks_again;
     effects.extend(push_for_attempt(modules, &account, (&before, &after), pushes_again));
     // repeats unavailable presence only for a contact with a roster item, as every former subscriber has one
@@ -267,8 +271,8 @@ async fn receive_marked(
     let (before, after) = merged(modules, &account, before, after);
     if before.is_subscriber() && !after.is_subscriber() {
         if is_being_removed(modules, &contact).await {
-            // a contact that is being removed gets no unavailable presence, which could arrive before its
-            // sessions are closed
+            // The contact's account is being removed. Its client should get the stream error right after the
+            // result of its request, so no unavailable presence is sent that could arrive between the two.
             farewells.retain(|effect| matches!(effect, Effect::HideSessions(_)));
         }
         effects.extend(farewells);
@@ -292,9 +296,9 @@ async fn receive_marked(
     Ok(effects)
 }
 
-/// Stores a change of a contact, with the rows that record it as handled (`mark`) and as not yet sent to
-/// clients and the contact (`unfinished`). Normally returns `None`. If the other side of a split has changed
-/// the contact too, returns the request, which the caller must handle again with the new state.
+/// Stores a change of a contact, together with its two extra rows (see `repetitions`). Normally returns
+/// `None`. If the other side of a split has changed the contact too, returns the request. The caller must
+/// then handle the request again, with the new state.
 async fn save(
     modules: &Modules,
     account: &BareJid,
@@ -329,8 +333,9 @@ async fn is_being_removed(modules: &Modules, contact: &BareJid) -> bool {
         && modules.accounts.is_being_removed(contact) == Ok(true)
 }
 
-/// Whether the local account `sender` has changed its contact `recipient`, and not all stanzas about that
-/// change have arrived. Always true of a removed sender, because a removal writes no row in [`UNFINISHED`].
+/// Whether the local account `sender` still has a row in [`UNFINISHED`] about `recipient`, which means that
+/// stanzas of a roster change are on their way. Also `true` if `sender` is removed: a removal sends such
+/// stanzas without writing a row.
 ///
 /// # Errors
 /// If the sender's rows cannot be read.
@@ -376,7 +381,8 @@ fn handle_shared_contact_request(
         SubscriptionStanza::Subscribe | SubscriptionStanza::Unsubscribe => {
             shared.is_subscribed_to()
         }
-        // if the contact's request from before it joined the group is still pending, this stanza answers it
+        // The contact may have sent `subscribe` before it joined the shared group. If that request is still
+        // pending, this stanza answers it, and is handled as usual.
         SubscriptionStanza::Subscribed | SubscriptionStanza::Unsubscribed => {
             shared.is_subscriber() && !own.subscription.state.is_pending_in()
         }

@@ -1,5 +1,5 @@
-//! Decides which messages for an offline account are stored. None are if the configuration gives the account
-//! no offline store. Otherwise each message is charged to its sender's storage budget.
+//! Decides which messages for an offline account are stored, and charges them to their senders' storage
+//! budgets. The configuration can turn the offline store off for an account.
 
 use std::borrow::Cow;
 
@@ -24,8 +24,8 @@ use crate::operator_stanzas::is_of_operator;
 use crate::route_context::RouteContext;
 use crate::storage_config::{Config, includes};
 
-/// Size up to which a sender that has used up its budget can still leave a message. Archives have the same
-/// limit while a disk is low on space.
+/// A sender that has used up its storage budget can still leave messages of up to this size, which are
+/// charged to a reserve. Archives have the same limit while a disk is low on space.
 const SHORT_BYTES_MAX: usize = 16 << 10;
 
 /// An account counts as dormant if an offline message has waited for it this long. Unmeasured default.
@@ -43,8 +43,8 @@ impl OfflineMessages {
         messages: &mut UnstoredMessages,
     ) -> SenderCharges {
         let config = self.modules.settings::<Config>(account.domain());
-        // Even if the account is configured to have no offline store, its messages are stored while it has a
-        // session. A sleeping session's messages must survive the loss of its node and its backup node.
+        // An account without an offline store still gets its messages stored while it has a session. That
+        // session may be asleep, and its messages must survive the loss of its node and its backup node.
         if includes(&config.without_offline_store, account.as_jid())
             && self.modules.sessions.of(account.as_str()).is_empty()
         {
@@ -76,9 +76,9 @@ impl OfflineMessages {
         SenderCharges(charges)
     }
 
-    /// Charges a message for `account` to the storage budget of `payer`. The budget's reserve is not used for
-    /// an account that has long left its messages unfetched (`is_dormant`). So a bot that has filled its
-    /// budget with messages to such accounts can still write to active ones.
+    /// Charges a message for `account` to the storage budget of `payer`. If the budget is used up, a short
+    /// message is charged to a reserve, but not if `account` is dormant. So a bot that has spent its budget
+    /// on dormant accounts keeps the reserve for active ones.
     async fn charge(
         &self,
         payer: &Payer,
@@ -96,7 +96,8 @@ impl OfflineMessages {
 
     fn is_dormant(&self, account: &BareJid) -> bool {
         let durable = &self.modules.durable;
-        // if the first row is a tombstone, the account has fetched messages lately, and is not dormant
+        // Reads the oldest row. If that is a tombstone, the page is empty, and the account counts as active.
+        // That is right, because the tombstone shows that it has fetched messages lately.
         let first = self.modules.offline.mailboxes.page(account.as_str(), b"", 1);
         let sent_micros = first.ok().and_then(|page| time_of(&page.rows.first()?.0));
         sent_micros
@@ -129,7 +130,7 @@ impl OfflineMessages {
             };
             return Some(Payer::new(&inviter, Purpose::Messages));
         }
-        // a message from a local bare JID is an event (as of PEP): its publisher's budget has paid
+        // a message from a local bare JID is an event, as in PEP, and publishing it was charged already
         let is_of_server = from.resource().is_none() && self.modules.serves(from.domain());
         let exempt = &self.modules.settings::<ArchiveConfig>(from.domain()).exempt;
         (!is_of_server && !includes(exempt, from)).then(|| Payer::new(from, Purpose::Messages))
@@ -174,7 +175,7 @@ impl OfflineMessages {
         Transit::of((self.router.receipts.delaying(&context.token), context.receipt.clone()))
     }
 
-    /// Confirms messages for an offline account to their senders, each once its event for webhooks is stored.
+    /// Reports each message to the webhooks. Its sender gets the confirmation when that event is stored.
     pub(super) fn confirm(&self, messages: UnstoredMessages) {
         for (message, context) in messages {
             let event = ServerEvent::MessageOffline(&message, context.dedup_id);
