@@ -60,9 +60,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// This is an unmeasured default, longer than the cluster takes to give up a node.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// How many steps a room is allowed to be ahead of its oldest message that is not on disk. A message takes
-/// two round trips, to the backup node and then to the disks. At 170 ms for each trip, this allows 1,300
-/// messages a second.
+/// How many further steps a room may take while one of its messages is not on disk yet. A message takes two
+/// round trips, to the backup node and then to the disks. At 170 ms for each trip, this allows 1,300 messages
+/// a second.
 ///
 /// The limit must stay below 512: a new home node replays at most 512 steps, and a session recognises only
 /// its last 512 stanzas as duplicates.
@@ -152,13 +152,13 @@ impl MucService {
         Ok(None)
     }
 
-    /// Derives the deduplication id of a message with a UUID from its author and its content. The room, its
-    /// archive and the sessions then recognise the message, however and wherever its client sends it again.
+    /// If a message has a UUID, derives its deduplication id from its author and its content. The room, its
+    /// archive and the sessions then recognise a repetition, even if it comes by another stream or node.
     pub(super) fn identify_message(&self, name: &BareJid, input: &mut RoomInput) {
         if is_to_occupants(&input.stanza)
             && let (Some(from), Some(to)) = (&input.stanza.from, &input.stanza.to)
             && let Some(named) = NamedMessage::of(&input.stanza)
-            // keeps an id that the room has already handled: a home node of 0.3.0 has derived no id
+            // keeps the id if the room already knows it: a home node of version 0.3.0 did not derive ids
             && self.read_room(name, |state| state.has_processed(input.dedup_id)) != Some(true)
         {
             let secret = self.occupant_id_key();
@@ -218,8 +218,9 @@ impl MucService {
         })
     }
 
-    /// Gives all further messages an archive position after the present time, even if they were sent earlier.
-    /// A new member or subscriber gets only messages from after it was added, and would miss them.
+    /// Makes the archive place all further messages after the present time, even those that were sent
+    /// earlier. Otherwise a new member or subscriber would miss them: it gets no messages from before it was
+    /// added.
     pub(super) fn place_messages_after_rows(&self, name: &BareJid) {
         let micros = (self.modules.durable.cluster_time_millis() + 1) * 1_000;
         self.update_room(name, |state| state.home.position_micros_min = micros);
@@ -288,8 +289,8 @@ impl MucService {
         Ok(history.into_iter().chain(latest).rfind(is_named))
     }
 
-    /// Refuses an account's retraction of a message that is older than the account. A former
-    /// account of that name had the same occupant id.
+    /// Refuses to retract a message that is older than the sender's account. Its author was a former account
+    /// of the same name. The occupant id does not show this, because it is the same for both accounts.
     async fn check_age_of_retracted(&self, stanza: &Stanza) -> Result<(), StanzaError> {
         let id = matches!(stanza.kind, Kind::Message(_)).then(|| retraction::requested_id(stanza));
         let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
@@ -353,7 +354,7 @@ impl MucService {
         // the time limit starts at the request's arrival, so the waits of queued requests do not add up
         let begun = request_start();
         loop {
-            // stops if other nodes have created the room during a standstill, to keep its new messages
+            // if other nodes create the room during a standstill, this stops, so that their messages stay
             let work = self.router.archive().clear_room(name, clearing);
             let work = self.modules.durable.unless_overtaken(ROOMS.schema(), name.as_str(), work);
             let error = match Box::pin(work).await? {
@@ -384,9 +385,9 @@ impl MucService {
 
     /// Notes that the message of the room's latest step is not stored yet. Usually returns `None`.
     ///
-    /// If the step has no message and the disks hang, returns a channel that closes when `effect` is
-    /// delivered. The room must wait for that channel: the backup node keeps only a limited number of
-    /// unfinished steps, and further ones would displace those with unstored messages.
+    /// While the disks hang, a step without a message returns a channel, which closes when `effect` is
+    /// delivered. The room must wait for that. The backup node keeps only a limited number of unfinished
+    /// steps, so more of them would push out the steps whose messages are not stored yet.
     pub(super) fn track_step(
         &self,
         name: &BareJid,

@@ -1,8 +1,8 @@
 //! Deletes the data of a room when the room ends. Before a room is created, deletes what an earlier room of
 //! that name has left.
 //!
-//! While nodes are absent, they might run a namesake (`namesakes`). A room then deletes only its own data,
-//! and ignores the rest under its name. The rest is deleted when all nodes are back and none has the room.
+//! Absent nodes might run a namesake (`namesakes`). So while nodes are absent, a room deletes only its own
+//! data. Other data under its name is ignored, and deleted when all nodes are back and none has the room.
 //!
 //! During a standstill of this node, other nodes might create the room. So after a standstill, this node asks
 //! them again before it deletes anything.
@@ -33,8 +33,8 @@ use crate::service::own_rows::{UNFINISHED, deletion_note, note_key, note_of};
 use crate::service::room_rows::MERGED_ROW_TIME_MAX;
 use crate::state::RoomState;
 
-/// How many rows are deleted at once when a request ends a room; later jobs delete the rest. A removal was
-/// measured at up to 50 µs of CPU, so this takes a quarter of a request's limit of 100 ms.
+/// How many rows a request deletes when it ends a room; later jobs delete the rest. A request may use 100 ms
+/// of CPU. These rows take a quarter of that, at the measured maximum of 50 µs for each.
 const FIRST_ROWS_MAX: usize = 500;
 
 /// The founders of two merged copies, and the time of their oldest message. These decide where the merged
@@ -95,7 +95,7 @@ pub(super) fn put_time(name: &BareJid, key: &str, micros: u64, founder: Founder)
 }
 
 impl MucService {
-    /// If this room has ended while nodes were absent, returns the time at which that was recorded.
+    /// When the room's end was recorded. An end is recorded only if nodes were absent at the time.
     async fn noted_end(&self, name: &BareJid) -> Result<Option<u64>, StoreError> {
         let key = note_key(Founder::ANY, &end_of(name));
         let note =
@@ -103,9 +103,9 @@ impl MucService {
         Ok(note.filter(|row| row.value.is_some()).map(|row| row.stamp.time))
     }
 
-    /// The founder of a room that `owner` is about to create. If absent nodes might still run a former room
-    /// of this name, the founder differs from that room's. Otherwise the new room would get the private
-    /// messages and the members of the former room.
+    /// Chooses the founder for a room that `owner` is about to create. Absent nodes might still run a former
+    /// room of this name. The new room then needs a different founder, or it would get the former room's
+    /// private messages and members.
     pub(super) async fn choose_founder(
         &self,
         name: &BareJid,
@@ -120,7 +120,7 @@ impl MucService {
         Ok(founder.after(former))
     }
 
-    /// The number that tells a new room from its namesakes: random if one is possible, and otherwise 0.
+    /// A random number that tells a new room from its namesakes, or 0 if there can be no namesake.
     pub(super) fn new_creation(&self) -> Creation {
         if self.has_rows_of_all_nodes() { Creation::default() } else { Creation::random() }
     }
@@ -139,8 +139,8 @@ impl MucService {
             let is_stored = rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
         }
-        // If a namesake has rows, removes only those with this room's founder: rows without one might be the
-        // namesake's. All registrations are removed, because they would subscribe accounts to the new room.
+        // If a namesake has rows too, only rows marked with this room's founder are removed: unmarked rows
+        // might be the namesake's. No registration stays, as it would subscribe its account to a new room.
         let only = has_rows_of_namesake(&rows, founder)?.then_some(founder);
         if only.is_some() {
             self.counted_rooms.lock().rooms.remove(name);
@@ -168,9 +168,9 @@ impl MucService {
         Ok(is_done)
     }
 
-    /// Deletes or hides all that an earlier room of this name has left, before `founder` creates a new room.
-    /// During a standstill, other nodes might have created the room. This node then opens that room and
-    /// deletes nothing more.
+    /// Prepares the creation of a room: deletes or hides all that an earlier room of this name has left. If
+    /// this node has a standstill, other nodes might create the room meanwhile. If they have, this node opens
+    /// their room and stops deleting.
     pub(super) async fn clear_for_creation(
         &self,
         name: &BareJid,
@@ -246,9 +246,8 @@ impl MucService {
         Ok(self.refresh_rows(name).await?)
     }
 
-    /// Deletes the archive, the vCard and the rows of members, subscribers and options of an ended room.
-    /// Later jobs (`upkeep`) delete the remaining rows of a large room, and all that the store fails to
-    /// delete.
+    /// Deletes an ended room's archive, its vCard, and its rows of members, subscribers and options. If the
+    /// room is large or the store fails, later jobs (`upkeep`) finish the work.
     pub(super) async fn clear_room_data(&self, name: &BareJid, reader: RoomReader) {
         let founder = reader.founder;
         let mut cleared = Box::pin(async {
@@ -256,9 +255,9 @@ impl MucService {
                 (Founder::ANY, Clearing::All)
             } else if self.modules.durable.is_in_database() && self.read_row(name).await?.is_none()
             {
-                // Deletes no messages of a temporary room: they cannot be told from those that a namesake
-                // writes to the shared database meanwhile, which must stay. A persistent room has no namesake
-                // in a database, because all nodes read the same row.
+                // Keeps the messages of a temporary room. A namesake might be writing to the shared database,
+                // and its messages cannot be told from this room's. A persistent room has no such namesake,
+                // because all nodes read the same row from the database.
                 (founder, Clearing::Nothing)
             } else {
                 (founder, Clearing::Own(reader))
@@ -292,9 +291,9 @@ impl MucService {
         rows.and_then(|rows| is_opened(&rows, founder)).unwrap_or(false)
     }
 
-    /// Decides whether a non-private room replaces a private namesake, given that `may_displace` holds. It
-    /// does, unless an owner has changed the room from private to non-private. A replacement stores the
-    /// present time, so that the room never shows the namesake's messages, even if it is made private later.
+    /// Lets an open room replace a private namesake; the caller has checked `may_displace`. Returns `false`
+    /// instead if an owner has changed the room from private to open. Stores the time of the replacement, so
+    /// that the room never shows the namesake's messages, even if it is made private later.
     pub(super) async fn displace_private(&self, name: &BareJid, founder: Founder) -> bool {
         if self.was_opened(name, founder).await {
             return false;
@@ -302,7 +301,7 @@ impl MucService {
         let newest = self.router.archive().log().map_or(0, |log| log.last_micros() + 1);
         let end = self.modules.durable.cluster_time_micros().max(newest);
         let change = put_time(name, &displacement_key(founder), end, founder);
-        // a failure is logged, and the namesake's messages stay hidden as long as the room is not private
+        // a failure is only logged: even without this row, an open room hides the namesake's messages
         let _ = self.store_unnoted_rows(name, vec![change]).await;
         true
     }
@@ -327,7 +326,7 @@ impl MucService {
             let other_start = match merged.founders.into_iter().find(|it| it.differs_from(founder))
             {
                 Some(other) => archive_start(&rows, other).ok()?.or(has_all_rows.then_some(0)),
-                // both copies have the same founder, and so the same stored start: uses their oldest message
+                // copies with the same founder share one stored start, so their oldest message is used below
                 None => None,
             };
             if let Some(lower) = other_start.or(merged.oldest_micros).filter(|it| *it < start) {

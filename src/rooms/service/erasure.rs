@@ -110,8 +110,8 @@ impl MucService {
     }
 }
 
-/// Whether `erasures` cover the message that has set the subject. The subject is a setting of the room, so an
-/// erasure of the whole archive does not remove it.
+/// Whether one of `erasures` names the message that has set the subject. Erasing the whole archive does not
+/// count, because the subject is a setting of the room.
 fn is_subject_erased(room: &BareJid, subject: &Bytes, erasures: &ErasureSet) -> bool {
     let Some(copy) = copy_of(subject) else { return false };
     let is_meant = |erasure: &Erasure, copy: &TextCopy| match &erasure.scope {

@@ -77,8 +77,8 @@ impl MucService {
         Ok(())
     }
 
-    /// Caches the memberships and hats of the occupants of `other`, a copy of the room that is about to be
-    /// merged. If this node lacks a member's row, the merge tells that member to enter again.
+    /// Prepares a merge with the copy `other`: caches the memberships and hats of its occupants. If this node
+    /// does not have a member's row, the merge tells that member to enter again.
     pub(super) async fn learn_occupants(&self, other: &RoomState) {
         let name = &other.jid;
         if self.refresh_rows(name).await.is_ok()
@@ -91,8 +91,8 @@ impl MucService {
         }
     }
 
-    /// Builds the stanzas of a step that a new home node sends again. The room's cache of rows is not filled
-    /// yet, so for an entering occupant this reads the occupants' memberships and hats itself.
+    /// Builds the stanzas of a step that a new home node replays. If an occupant enters in that step, this
+    /// reads the occupants' memberships and hats from the store, because the room has not cached them yet.
     pub(super) fn stanzas_to_replay(
         &self,
         state: &RoomState,
@@ -131,8 +131,8 @@ impl MucService {
             changes.filter_map(|change| Some(MEMBERS.row_of(change)?.1)).collect::<Vec<_>>()
         };
         let (mut added, removed) = (members(true), members(false));
-        // also adds guests with a hat or a registration to `ACCOUNT_ROOMS`: the job that removes the rows of
-        // guests who have logged out (`departed_guests`) finds the guests in that table
+        // Guests with a hat or a registration are added to `ACCOUNT_ROOMS` too. After a guest has logged out,
+        // the job `departed_guests` needs that entry to find and remove the guest's rows.
         let written = changes.iter().filter(|change| change.value().is_some());
         let holders = written.filter_map(|change| {
             Some(WORN_HATS.row_of(change).or_else(|| REGISTRATIONS.row_of(change))?.1)

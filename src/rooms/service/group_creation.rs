@@ -41,7 +41,7 @@ impl MucService {
         if existed {
             let progress = self.group_progress(room, owner.as_ref()).await?;
             has_members = !progress.subscribers.is_empty();
-            // goes on only if the earlier attempt is unfinished: new members must not read a group in use
+            // only completes an unfinished attempt: members added to a group in use could read its messages
             let is_unfinished = if has_members {
                 owner.is_some() && progress.subscribers == wanted
             } else {

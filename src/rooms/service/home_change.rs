@@ -1,4 +1,4 @@
-//! Rooms as replicated state: what a room does when its nodes or those of its occupants change.
+//! Rooms as replicated state: what a room does when nodes are lost, join the cluster or come back.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -57,12 +57,12 @@ pub struct RoomAtHome {
     pub(super) listed_for: Option<Arc<ClusterMembers>>,
     /// Whether this temporary room had ended, and was restored for returning sessions (`awaited`).
     pub(super) is_restored: bool,
-    /// The nodes that had saved this temporary room's state (`awaited`). Only their sessions are readmitted
-    /// to the restored room, because a session on any other node might have entered a namesake.
+    /// The nodes that have supplied a saved state of this temporary room (`awaited`). The restored room
+    /// readmits only sessions of these nodes. A session of another node might have entered a namesake.
     pub(super) noted_by: BTreeSet<NodeId>,
     /// When another copy was last merged into this one.
     pub(super) merged_at: Option<Instant>,
-    /// Describes the two copies last merged, until `follow_merged_archive` has moved the archive's start.
+    /// Set by a merge. Cleared when `follow_merged_archive` has adjusted where the room's archive starts.
     pub(super) merged_rooms: Option<MergedRooms>,
     /// The value of the counter `Separations::latest_arrival` when all nodes were last asked for their copies
     /// of the room.
@@ -154,8 +154,8 @@ impl Replicated for MucService {
         let stay_apart = Box::pin(self.stays_apart_from(&theirs)).await;
         let is_secret = theirs.stored.settings.is_private()
             && !self.was_opened(&theirs.jid, theirs.founder).await;
-        // If `theirs` has not saved its state from before the split (`fork`), only the stored row says who is
-        // allowed to get the other side's messages. So the row is applied first.
+        // Applies the stored row first if `theirs` lacks `fork`, its state from before the split. Only the
+        // row then says who is allowed to get the other side's messages.
         if row.is_some() && theirs.fork.is_none() && stay_apart != Some(true) {
             self.replicas.update(room, |home| home.local.row.compare_with(&home.state.stored));
             self.apply_stored_row(&theirs.jid).await;
@@ -201,16 +201,17 @@ impl Replicated for MucService {
                 &left,
                 DedupId::random(),
             );
-            // The state from before the split is unknown, so the stored row decides between the two copies.
-            // It can have a change that a node with a slow disk has confirmed when it was no longer the
-            // room's home node.
+            // If the copies differ and their state from before the split is unknown, the stored row decides.
+            // The row can have a late change: a node with a slow disk might have confirmed the change after
+            // it had ceased to be the room's home node.
             if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
                 home.local.row.compare_with(&home.state.stored);
             }
             follow_tag(&mut home.state, our_reader);
             if is_secret && !home.state.stored.settings.is_private() {
-                // Drops the other copy's history: that copy was private, and the merged room is not. If the
-                // stored row makes the room private later, the room gets these messages from the archive.
+                // The other copy was private and the merged room is not, so the other copy's history is
+                // dropped. If the stored row later makes the room private, the archive supplies these
+                // messages.
                 history.clear();
             } else {
                 follow_tag(&mut home.state, their_reader);
@@ -252,11 +253,11 @@ impl Replicated for MucService {
             let (cluster, has_awaited) = (&self.modules.cluster, Cell::new(false));
             let members = cluster.members();
             let is_lost = |known @ SessionRef { owner, .. }| {
-                // only nodes that were lost before this check count: a later loss starts its own check
+                // ignores a node that was still a member when this check began: its loss starts a new check
                 if before.contains(owner) || continued.contains(&known) {
                     return false;
                 }
-                // a node that is about to join the cluster is not lost: this node might itself be new
+                // a node that is about to become a member only looks lost, e.g. if this node has just started
                 let is_awaited = !members.contains(owner) && cluster.is_pending_member(owner);
                 has_awaited.set(has_awaited.get() || is_awaited);
                 !members.contains(owner) && !is_awaited
@@ -283,8 +284,8 @@ impl Replicated for MucService {
             self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
         let mut unconfirmed = self.roll_call.unconfirmed_sessions(&name);
-        // While a node is about to join the cluster, skips the sessions that are not in the session table.
-        // Asking about them now would treat them as having left, before the next check could find them lost.
+        // A roll call treats a session that is not in the session table as having left. While a node is about
+        // to join, such sessions are skipped: the next check might find that they are only lost.
         unconfirmed.retain(|jid| !has_awaited || !self.roll_call.sessions_with(jid).is_empty());
         self.roll_call.call_roll(&name, unconfirmed);
         // unloads an idle room, which might have been loaded only because a node reported a copy
@@ -296,7 +297,7 @@ impl Replicated for MucService {
 }
 
 impl MucService {
-    /// Whether this node's copy of a room must get neither the occupants nor the messages of `theirs`.
+    /// Whether the two copies must not be merged. Ours then gets no occupants and no messages from `theirs`.
     async fn stays_apart_from(&self, theirs: &RoomState) -> Option<bool> {
         let is_contested = self.read_room(&theirs.jid, |ours| {
             !ours.shares_steps_with(theirs)
@@ -309,9 +310,10 @@ impl MucService {
         self.read_room(&theirs.jid, |ours| must_stay_apart(ours, theirs))
     }
 
-    /// Returns the sessions that the room lists on lost nodes (not in `members`), but whose clients are still
-    /// in the room. If the client's current session was neither resumed nor adopted, it can be a new login,
-    /// or the original of a lost adopted session. Its node is then asked whether it has entered the room.
+    /// Looks at the room's sessions on lost nodes (not in `members`), and returns those whose clients are
+    /// still in the room. Usually such a session was resumed or adopted. If its address has some other
+    /// session, that can be a new login, or the original of a lost adopted session. So the other session's
+    /// node is asked whether that session has entered the room.
     async fn find_continued(
         &self,
         name: &BareJid,
@@ -345,8 +347,8 @@ impl MucService {
         })
     }
 
-    /// Whether the session `theirs` of `jid` replaces `ours`: `ours` has ended, or the client has moved to
-    /// `theirs`. Until a client resumes an adopted session, its original counts as the current one.
+    /// Two copies of a room list different sessions for `jid`. Returns `true` if `ours` has ended, or if the
+    /// client has moved to `theirs`. A client has not moved to an adopted session until it resumes it.
     fn is_replaced(&self, jid: &Jid, ours: SessionRef, theirs: SessionRef) -> bool {
         let entries = self.modules.sessions.of(jid.bare_str());
         let [ours, theirs] = [ours, theirs].map(|SessionRef { owner, number }| {

@@ -86,9 +86,9 @@ impl DomainService for MucService {
             && self.modules.sessions.local(session.number).is_none()
         {
             presence.id = Some(SESSION_ENDED_ID.into());
-            // If the stream might have moved to a session on a silent node, reports that session's end too,
-            // as the room might list either. The room then waits for whichever session might still have the
-            // client.
+            // The stream might have moved to a session on a silent node, and the room might list either
+            // session. So the end is reported for both. The room then waits for the one that might still have
+            // the client.
             if let Some(successor) = self.router.resumption.silent_successor(session) {
                 self.route_to_muc(presence.clone(), Some(successor), RouteContext::default());
             }

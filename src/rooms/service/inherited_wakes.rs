@@ -22,12 +22,12 @@ use crate::stanzas::step_stanzas::StepStanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomStep, SaidMessage};
 
-/// The maximum age of a message whose notification is repeated. Half of it covers the longest pause before a
-/// room notifies its members. The other half covers the notifying itself, and noticing the node's loss.
+/// Notifications are repeated only for messages up to this age. A room pauses for up to `PAUSE_MAX` before it
+/// notifies its members. The same time again is allowed for notifying them and for noticing the node's loss.
 const AGE_MAX: Duration = PAUSE_MAX.saturating_mul(2);
 
 impl Wakes {
-    /// Records a loss of nodes. Must be called before the rooms learn of the new cluster members, `now`.
+    /// Records whether nodes were lost. `now` is the new membership, which the rooms must not know yet.
     pub(super) fn note_lost_nodes(&self, now: &ClusterMembers) {
         let before = self.service.members.lock().clone();
         let before = before.filter(|before| before.iter().any(|one| !now.contains(one.node.id)));
@@ -36,8 +36,8 @@ impl Wakes {
         losses.extend(before.map(|before| (Instant::now(), before)));
     }
 
-    /// If `room` has lost its home node, notifies the members who are not in the room of its latest messages
-    /// again. Must run in the room's queue, while this node becomes the home node.
+    /// If `room` has lost its home node, repeats the notifications of its latest messages for the absent
+    /// members. Must run in the room's queue, while this node becomes the home node.
     pub(super) fn inherit_wakes(self: &Arc<Self>, room: &BareJid) {
         let (now, key) = (self.service.modules.cluster.members(), room.as_str());
         let has_lost_home = |(_, before): &(Instant, Arc<ClusterMembers>)| {

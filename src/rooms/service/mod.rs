@@ -537,7 +537,7 @@ impl MucService {
         }
         let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
-            // ignores presence while the room cannot readmit its sender: an error would make the client leave
+            // the room cannot readmit the sender yet; presence gets no error, or the client would leave
             Ok(()) if must_wait && matches!(input.stanza.kind, Kind::Presence(_)) => {
                 Ok(RoomStep::default())
             }
@@ -595,8 +595,8 @@ impl MucService {
             }
             creation_error = self.room_creation_error(name, &input.stanza).await;
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
-            // Deletes the data of an earlier room of this name only if the new room will really be created,
-            // because the earlier room might still run on a node that is out of reach.
+            // An earlier room of this name might still run on a node that is out of reach. So its data is
+            // deleted only if the new room will really be created.
             if creation_error.is_none() && (is_admin || !is_closed) {
                 // checks the creator's storage quota, because even a temporary room leaves rows when it ends
                 if let Some(payer) = Payer::current() {
@@ -607,7 +607,8 @@ impl MucService {
                 Box::pin(self.clear_for_creation(name, founder)).await?;
             }
         }
-        // refuses a repeated request to end a room that is missing here, but might only be out of reach
+        // An owner repeats a request that ends the room, and the room is gone here. The request is refused if
+        // the room might still run on a node that is out of reach.
         if repeats_end(input)
             && self.read_room(name, |state| !state.exists() && state.closed.is_none()) == Some(true)
             && (self.may_room_exist_elsewhere(name)
@@ -691,9 +692,8 @@ impl MucService {
         let is_stored = self.commit_step(name, step, token, archive_query).await;
         let erasure =
             if is_destroyed { Some(Box::pin(self.erasure_of_room(name)).await) } else { None };
-        // Deletes the data of an ended room, unless it has lost sessions with a silent node: the room might
-        // still exist on that node's side of a split. Its archive then stays until it expires, or until a new
-        // room takes the name.
+        // Deletes the data of an ended room. But if the room had occupants on a node that is now silent, it
+        // might still exist there. Its archive then stays until it expires, or a new room takes the name.
         if has_ended && self.awaits_store(name) {
             // postpones the deletion: a change that waits for the store might make the room persistent
             self.plan_clearing(name, reader);
@@ -725,7 +725,8 @@ impl MucService {
         for round in 0..3 {
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
-                // without a local copy, `become_home` asks all nodes for theirs: `unite` need not ask again
+                // If this node has no copy, `become_home` asks all nodes for theirs. `united_at` records
+                // that, so that `unite`, which merges a room's copies, does not ask again.
                 let arrival = (!self.replicas.contains(name.as_str()))
                     .then(|| self.separations.latest_arrival());
                 self.replicas.become_home(name.as_str()).await?;
@@ -864,7 +865,7 @@ impl MucService {
     ) -> Result<Option<AccountNonce>, StanzaError> {
         let Some(from) = &stanza.from else { return Ok(None) };
         let may_need_id = match stanza.kind {
-            // needed for an occupant too, because a new session might replace the occupant's session
+            // even an occupant's presence might need an id: a new session might replace its session
             Kind::Presence(PresenceType::Available) => true,
             Kind::Message(MessageType::Groupchat) => {
                 self.read_room(name, |state| state.occupant_by_jid(from).is_none()) == Some(true)
@@ -894,8 +895,8 @@ impl MucService {
         let guest = |state: &RoomState| Some(state.rival_guest(from, nick)?.account.clone());
         let Some(guest) = self.read_room(name, guest).flatten() else { return false };
         let sessions = self.modules.sessions.of(guest.as_str());
-        // A guest without a session row keeps the nickname, because the guest is on another server, is moving
-        // between nodes, or is about to leave.
+        // A guest with no row in the session table keeps the nickname. Such a guest is on another server, is
+        // moving between nodes, or is about to leave.
         !sessions.is_empty() && sessions.iter().all(|entry| entry.row.flags & DISCONNECTED != 0)
     }
 
@@ -925,8 +926,8 @@ impl MucService {
         self.replicas.update(name.as_str(), |home| update(&mut home.state))
     }
 
-    /// Whether another node may have the room too. This is the case if a node did not answer when
-    /// this node became the room's home node and asked the others for their replicas.
+    /// Whether another node may have the room too. A new home node asks all nodes for their replicas; this is
+    /// `true` if one of them has not answered.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
         self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
     }

@@ -95,8 +95,8 @@ pub struct RoomEffect {
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
     pub(super) token: DeliveryToken,
-    /// Whether `token` is ended only when the stanzas are delivered. If this node dies before that, an
-    /// unanswered request is sent again, and so is a message that is not on disk yet.
+    /// Whether `token` is kept until the stanzas are delivered. If this node dies before that, the sender can
+    /// then repeat a request that has no answer yet, or a message that is not on disk yet.
     is_token_kept: bool,
 }
 
@@ -142,9 +142,9 @@ impl RoomEffect {
 pub(super) struct OccupantStanza {
     pub(super) recipients: Vec<SessionNumber>,
     pub(super) stanza: Bytes,
-    /// Whether the recipients are other sessions than those that the room lists for their addresses. A
-    /// recipient might then be a new login, and gets the stanza only if it has entered the room. In an
-    /// envelope, the indexes of such stanzas follow the list of stanzas.
+    /// Set if the room knows the recipients' addresses, but lists other sessions for them. Such a recipient
+    /// might be a new login, so it gets the stanza only if it has entered the room. An envelope encodes this
+    /// field after all its stanzas, as a list of the indexes at which it is set.
     #[serde(skip)]
     pub(super) is_for_unlisted: bool,
     /// Identifies the room among its namesakes, if it is private (`private_marks`). An envelope has this
@@ -291,7 +291,7 @@ impl MucService {
             delivery_token = delivery_token.with_transit(Transit::of(on_done));
         }
         if effect.is_repeated && effect.said.is_none() {
-            // The stanza repeats a message whose original this node might just have replayed. So the
+            // The client has repeated a message. This node might just have replayed the original, so the
             // repetition is acknowledged only when the archive has written the original.
             let (archive, token) = (Arc::clone(self.router.archive()), token.share());
             spawn(async move {
@@ -318,8 +318,8 @@ impl MucService {
             effect.private_message.as_ref().zip(dedup_id).map(|(message, dedup_id)| {
                 (message, ArchiveId::new(self.modules.offline.next_sent_time(), dedup_id))
             });
-        // If the step has a private message, this is that message with its archive id. It replaces each
-        // stanza in the loop below, which is safe because such a step has no other stanza.
+        // A private message is sent with its archive id. The loop below sends `identified` in place of every
+        // stanza. That is safe, because a step with a private message has no other stanza.
         let identified = private_message.and_then(|(it, id)| self.with_archive_id(it, id));
         for (recipients, stanza) in &stanzas.stanzas {
             let stanza = identified.as_ref().unwrap_or(stanza);
@@ -501,7 +501,7 @@ impl MucService {
                     false => Default::default(),
                 };
             for entry in &entries {
-                // a resumed session always gets the stanza: it might not yet know all of its rooms
+                // a resumed session never counts as unlisted: it might not know all of its rooms yet
                 let is_unlisted = entry.row.flags & CONTINUED == 0
                     && known_session.is_some_and(|known| known != session_ref(entry));
                 nodes.entry((entry.owner, is_unlisted)).or_default().push(entry.number);
@@ -548,8 +548,8 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Handles an envelope for sessions that the lost node `lost` had adopted, and that no client has
-    /// resumed. Sends its messages to the original sessions. Its presence is dropped, and corrected later.
+    /// The node `lost` had adopted sessions and was then lost itself, before their clients resumed them.
+    /// Redirects an envelope for them to the original sessions. Presence is dropped, and corrected later.
     pub(super) fn send_to_originals(&self, lost: NodeId, body: &Bytes, dedup_id: Option<DedupId>) {
         let originals = self.router.adoption.originals(lost);
         if originals.is_empty() {
@@ -579,13 +579,13 @@ impl MucService {
 
     /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
-    /// The envelope is resent if `by` was lost, and is back or about to come back. Messages that catching up
-    /// might not deliver (`late_envelope`) are kept even if `by` returns later. In all other cases, such as a
-    /// full queue or an oversized envelope, the recipients miss the stanzas.
+    /// If `by` was lost and is back, the envelope is resent at once. If `by` is about to come back, the
+    /// envelope is kept for it. An envelope with messages that catching up might not deliver
+    /// (`late_envelope`) is kept for a later return too. In all other cases, such as a full queue or an
+    /// oversized envelope, the recipients miss the stanzas.
     ///
-    /// Stanzas that announce the effects of a node's loss are never resent, because `by` might not have lost
-    /// that node. If the sessions on `by` did need these stanzas, `occupant_lists` corrects their lists
-    /// later.
+    /// Stanzas that result from the loss of a node are never resent, because `by` might not have lost that
+    /// node. If the sessions on `by` did need them, `occupant_lists` corrects their lists later.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -674,8 +674,8 @@ impl MucService {
             None => (self.modules.sessions.local(*number))
                 .or_else(|| self.router.resumption.former_session(*number)),
         };
-        // Finds the first presence that reports a change of an occupant. Any presence before the recipient's
-        // own (status 110) only lists the existing occupants for a client that is entering.
+        // A client that enters gets the presence of all occupants, and then its own (status 110). That list
+        // reports no changes, so changes begin at the recipient's own presence, or else at the first stanza.
         let first_change = self.modules.sessions.may_have_to_catch_up().then(|| {
             stanzas.iter().rposition(|one| OWN_PRESENCE.find(&one.stanza).is_some()).unwrap_or(0)
         });
@@ -696,7 +696,7 @@ impl MucService {
                 Kind::Message(MessageType::Groupchat) | Kind::Presence(PresenceType::Available)
             );
             let private_room = private_room.filter(|_| is_for_occupants);
-            // records the changed occupant, so that clients' lists get corrected even if the room's node dies
+            // notes who has changed or left, so that occupant lists can be corrected if the room's node dies
             if let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from)
                 && (kind == PresenceType::Unavailable
                     || first_change.is_some_and(|first| index >= first))
@@ -704,8 +704,8 @@ impl MucService {
                 self.router.presence.note_change(from);
             }
             for number in recipients {
-                // Drops the stanza if the session is a new login that has not entered the room. The session
-                // must not record the envelope's id then, or catching up would skip the message.
+                // A new login that has not entered the room does not get the stanza. Nor is the envelope's id
+                // recorded as seen: catching up would take the message for delivered, and skip it.
                 if *is_for_unlisted
                     && !is_event
                     && let (Some(session), Some(from)) = (find(number), &stanza.from)
@@ -744,8 +744,8 @@ impl MucService {
                 if let (Some(creation), Some(from)) = (private_room, &stanza.from) {
                     private_marks::note(session, from.bare_str(), creation);
                 }
-                // An adopted session has sent presence probes only to the rooms that its copy listed. It has
-                // just learned that it is in this room too, so it sends a probe to tell the room of itself.
+                // After its adoption, a session announces itself with a probe to each room that its copy
+                // lists. This room was not on that list, so it gets its probe now.
                 if update_joined_rooms(session, &stanza, is_own)
                     && adopted.is_some()
                     && session.stream.adoption().is_some()
@@ -812,8 +812,8 @@ impl MucService {
     }
 }
 
-/// Parses a stanza that a room has written. For speed, only the start tag of a message or presence is read: a
-/// user who enters gets a presence for each occupant.
+/// Parses a stanza that a room has written. Of a message or presence, only the start tag is parsed. Speed
+/// matters here, because a user who enters gets a presence for each occupant.
 fn parse_own(written: &Bytes) -> Option<Stanza> {
     let presence = || {
         let open = written.strip_suffix(b"</presence>")?;

@@ -327,7 +327,7 @@ impl MucService {
         let mut options = RowChanges::new(room, RowAccess::default());
         let chosen = config.defaults.options().with_form(&form, config.history_max)?;
         let founder = self.choose_founder(room, owner.as_ref()).await?;
-        // stores default options without a founder: a namesake has the same defaults, so it may use them too
+        // default options are not marked with the founder: a namesake has the same ones, and may use the rows
         let chosen_by = if chosen == config.defaults.options() { Founder::ANY } else { founder };
         options.set_options(chosen_by, &RoomOptions::default(), &chosen);
         let mut rows = options.finish()?;

@@ -1,9 +1,9 @@
 //! Protects the rows of a room's members, subscribers and options from a namesake, which uses the same keys.
 //!
-//! While this node might lack rows of other nodes, each change is also written as a **safety copy** (a `note`
-//! in the code), whose key has the room's founder. After a merge, the room that stays restores from its
-//! copies the rows that a namesake has replaced. The copies are dropped when this node has the changes of all
-//! nodes.
+//! While this node might lack rows of other nodes, a room writes each change twice: to the row, and to a
+//! **safety copy** (a `note` in the code). The copy's key contains the room's founder, so a namesake does not
+//! overwrite it. After a merge, the surviving room restores its overwritten rows from the copies. The copies
+//! are dropped when this node has the changes of all nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub(super) fn note_key(founder: Founder, change: &DurableChange) -> Vec<u8> {
     [&founder.0.to_be_bytes()[..], &hash].concat()
 }
 
-/// Returns the change that writes a safety copy of `change`, which the room with this `founder` makes.
+/// Returns a change that stores a safety copy of `change`. `founder` is that of the room that writes.
 pub(super) fn note_of(room: &BareJid, founder: Founder, change: &DurableChange) -> DurableChange {
     let row = change.value().map(|value| (change.stored_key().to_vec(), value.clone()));
     OWN_ROWS.put(room.as_str(), &note_key(founder, change), &OwnRow(row))
@@ -66,7 +66,7 @@ pub(super) fn deletion_note(name: &BareJid) -> DurableChange {
     OWN_ROWS.put(name.as_str(), UNFINISHED, &OwnRow(None))
 }
 
-/// Returns the safety copies of those rows of `founder`'s room that a namesake has written or removed too.
+/// Finds the rows that both this founder's room and a namesake have changed. Returns this room's versions.
 fn contested(rows: &OwnerRows<'_>, founder: Founder) -> Result<Vec<DurableChange>, StoreError> {
     let own = founder.0.to_be_bytes();
     let mut keys = BTreeSet::new();
@@ -108,9 +108,8 @@ impl MucService {
         Ok(has_any)
     }
 
-    /// Returns `changes`, preceded by safety copies from which the rows can be restored. Adds the copies only
-    /// if a namesake might overwrite the rows, or if the room has earlier copies, which would become
-    /// outdated.
+    /// Puts safety copies of `changes` before them, if a namesake might overwrite the rows. Also does so if
+    /// the room still has earlier copies, because these would otherwise become outdated.
     pub(super) async fn with_notes(
         &self,
         name: &BareJid,
@@ -140,7 +139,7 @@ impl MucService {
             return Ok(());
         }
         let rows = durable.load(key).await?;
-        // waits until this node has caught up, because a row and its safety copy can arrive separately
+        // restores nothing until this node has caught up: a row and its safety copy can arrive separately
         if !self.has_notes(&rows)? || !self.room_exists_here(name) || !durable.has_caught_up() {
             return Ok(());
         }
@@ -180,7 +179,7 @@ impl MucService {
         Ok(())
     }
 
-    /// Drops the safety copies of a loaded room's rows, if no namesake is possible. Must run in its queue.
+    /// Drops a loaded room's safety copies, unless a namesake might exist. Must run in the room's queue.
     pub(super) async fn drop_notes(&self, name: &BareJid) -> Option<()> {
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
         let is_due =
@@ -205,8 +204,8 @@ impl MucService {
         !durable.may_lack_changes() && durable.clock_deviations().is_empty()
     }
 
-    /// Periodically queues `plan_review` for the rooms that have safety copies of rows, while this node has
-    /// the changes of all nodes. A room that is never used again would otherwise keep these copies.
+    /// Periodically calls `plan_review` for each room that has safety copies. Otherwise a room that is never
+    /// used again would keep its copies. Pauses while this node might lack changes of other nodes.
     pub(super) async fn review_notes(self: Arc<Self>) {
         loop {
             sleep(REVIEW_INTERVAL).await;
@@ -231,8 +230,8 @@ impl MucService {
         }
     }
 
-    /// Empties the safety copies of the rows about ended accounts, so that neither this room nor a namesake
-    /// restores these rows. Must run in the room's queue.
+    /// Empties each safety copy whose row is about one of the `ended` accounts. Otherwise this room or a
+    /// namesake might restore the row. Must run in the room's queue.
     pub(super) async fn end_notes_of_accounts(
         &self,
         name: &BareJid,
@@ -248,8 +247,8 @@ impl MucService {
         if changes.is_empty() { Ok(()) } else { self.store_unnoted_rows(name, changes).await }
     }
 
-    /// The changes that remove the safety copies of an ended room's rows. While a namesake is possible, the
-    /// copies are only emptied: the namesake needs their keys to learn which of its rows were replaced.
+    /// Returns the changes that remove an ended room's safety copies. If a namesake might exist, they only
+    /// empty the copies. The keys stay, and tell the namesake which of its rows this room has overwritten.
     pub(super) fn end_notes(
         &self,
         rows: &OwnerRows<'_>,

@@ -48,8 +48,8 @@ pub(super) fn sender_flow(stanza: &Stanza) -> u64 {
     stable_hash(stanza.from.as_ref().map_or("", Jid::bare_str).as_bytes())
 }
 
-/// The order of an operator's request in the room's queue. Requests need no order among each other, because
-/// a caller waits for each answer. So each request gets a random flow.
+/// Like `order_of`, for an operator's request. Each request gets a flow of its own, a random one. Requests
+/// need not be kept in order, because a caller waits for each answer.
 pub(super) fn order_of_request(request: &RoomRequest) -> JobOrder {
     let kind = Kind::Message(MessageType::Groupchat);
     let may_pass = match request {
@@ -71,13 +71,13 @@ impl Drop for StoreWait<'_> {
 }
 
 impl MucService {
-    /// Whether a change of the room is waiting for the store. If so, the calling job has overtaken it.
+    /// Whether an earlier job still waits for the store. The calling job has then overtaken that job.
     pub(super) fn awaits_store(&self, name: &BareJid) -> bool {
         self.read_room(name, |state| state.home.awaits_store) == Some(true)
     }
 
-    /// Waits for `work`. If that takes long, later stanzas overtake it. They can change the occupants and the
-    /// history, but not what is stored. Must run in the room's queue, with all steps committed.
+    /// Waits for `work`, and lets later stanzas overtake if it takes long. Those stanzas can change the
+    /// occupants and the history, but no stored data. Must run in the room's queue, with all steps committed.
     pub(super) async fn wait_for_store<T>(
         &self,
         name: &BareJid,

@@ -122,7 +122,7 @@ impl MucService {
         Ok(registered)
     }
 
-    /// Whether a presence asks for a nickname that is not in use, and that another account holds.
+    /// Whether `presence` asks for another account's registered nickname. `false` if the nickname is in use.
     pub(super) async fn is_nick_of_another(
         &self,
         room: &BareJid,

@@ -1,6 +1,6 @@
-//! Rooms on other servers that tell their absent members of messages. Such a message comes to the
-//! bare address. If the account has bookmarked the room or registered with it, the message causes a
-//! push notification and is not stored.
+//! Some rooms on other servers send their messages to the bare address of a member who is not in the room. If
+//! the account has bookmarked the room or registered with it, such a message causes a push notification. It
+//! is not stored.
 
 use std::sync::Arc;
 

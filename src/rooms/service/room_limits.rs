@@ -14,7 +14,7 @@ use crate::rows::fields::ROOMS;
 use crate::rows::tables::{CREATED_ROOMS, CREATOR};
 use crate::service::MucService;
 
-/// How many ended rooms are removed at a time from an account's list of created rooms, to fit in one change.
+/// How many ended rooms are removed from an account's `CREATED_ROOMS` at once. They must fit in one change.
 const REMOVED_MAX: usize = 200;
 
 pub(super) fn limit_error(text: &'static str) -> StanzaError {
@@ -50,8 +50,8 @@ impl MucService {
         Err(limit_error("you have created too many rooms"))
     }
 
-    /// Records `account` as the room's creator, or returns `false` if it has too many rooms, counting those
-    /// in `stored` and those in memory. Fails if this node has too many rooms in total.
+    /// Records `account` as the room's creator. Returns `false` instead if the account has too many rooms, in
+    /// `stored` and in memory together. Fails if this node has too many rooms in total.
     fn try_count(
         &self,
         name: &BareJid,

@@ -64,7 +64,7 @@ impl KnownRoomRow {
         self.stamp.is_some_and(|known| known >= stamp)
     }
 
-    /// Makes the next read of the row apply every difference between the row and `room`.
+    /// Treats `room` as the row's last known content. The next read then applies all that differs from it.
     pub(super) fn compare_with(&mut self, room: &StoredRoom) {
         if self.content.as_ref() != Some(room) {
             *self = Self { content: Some(room.clone()), ..Self::default() };
@@ -148,8 +148,8 @@ impl MucService {
         Ok(row.and_then(|(_, row)| closed_room::persistent_room(without_field_times(&row))))
     }
 
-    /// The room's row with the changes of both sides of a split that has just healed, if it is
-    /// needed in order to merge `theirs` and arrives in time.
+    /// Reads the room's row after a split, with the changes of both sides. Returns `None` if the merge with
+    /// `theirs` does not need the row, or if the changes do not arrive in time.
     pub(super) async fn read_merged_row(&self, theirs: &RoomState) -> Option<StoredRoom> {
         let is_needed = |ours: &RoomState| {
             [ours, theirs].iter().all(|side| side.stored.settings.is_persistent)
@@ -159,8 +159,9 @@ impl MucService {
         self.read_current_row(&theirs.jid).await
     }
 
-    /// The room's row with the changes of all cluster members, or `None` if they do not arrive in time. If
-    /// the room has come from another node, the next `apply_stored_row` compares the room with its row.
+    /// Waits for the changes of all cluster members, and reads the room's row. Returns `None` if they are
+    /// late. If the room has come from another node, the next `apply_stored_row` applies all that differs in
+    /// the row.
     pub(super) async fn read_current_row(&self, name: &BareJid) -> Option<StoredRoom> {
         let durable = &self.modules.durable;
         let read = async {
@@ -179,8 +180,8 @@ impl MucService {
         Some(row)
     }
 
-    /// Whether this node has got a persistent room from another node's memory, and the room differs from its
-    /// stored `row`. The room, the row or both might then have changes that the other lacks.
+    /// Whether a persistent room differs from its stored `row` after this node has taken it over from another
+    /// node's memory. Each of the two might then have changes that the other lacks.
     fn has_inherited_other(&self, name: &BareJid, row: &[u8]) -> bool {
         let differs = self.replicas.read(name.as_str(), |home| {
             home.local.row.content.is_none()
@@ -241,8 +242,8 @@ impl MucService {
         if !step.is_row_stored
             && let Err(error) = self.write_room_row(name, content, Vec::new()).await
         {
-            // A warning is enough: no client waits for this write, since requests store the row beforehand.
-            // Two nodes have the room in memory, and its row is written with the next change.
+            // A warning is enough. No client waits for this write, because a request stores its row earlier.
+            // Two nodes still have the room in memory, and the next change writes the row.
             warn!(%error, room = %name, "cannot store a room's row");
             return false;
         }
@@ -296,7 +297,7 @@ impl MucService {
         };
         if is_closed && further.is_empty() {
             match self.modules.durable.change([deletion_note(name), change.clone()]).await {
-                // retries without the row that marks the deletion: closing must work over the quota too
+                // a room must be able to close even over the quota, so this retries without `deletion_note`
                 Err(ChangeError::OverBudget) => {}
                 result => return result.map(drop),
             }
@@ -322,8 +323,8 @@ impl MucService {
         store(change).await
     }
 
-    /// Writes the row of a loaded, persistent room again, if a restore of the database has removed the row.
-    /// Otherwise the room would go on, and vanish with its new messages when it is empty.
+    /// Restoring the database from a backup can remove the row of a loaded, persistent room. This writes the
+    /// row again. Otherwise the room would vanish, with its new messages, as soon as it is empty.
     async fn store_again_if_lost(&self, name: &BareJid) {
         let durable = &self.modules.durable;
         let is_kept =
@@ -336,7 +337,7 @@ impl MucService {
         let is_lost = self.replicas.update(name.as_str(), |home| {
             let is_lost = removed.is_none_or(|stamp| home.local.row.is_applied(stamp));
             if is_lost {
-                // forgets the row, so that `store_room_row` lists this room for all its members again
+                // with no known row, `store_room_row` adds the room to each member's list of rooms again
                 home.local.row.content = None;
             }
             is_lost
@@ -435,8 +436,8 @@ impl MucService {
                     let base = state.merge_base().map(|base| {
                         where_row_has_base((&room, &base), known.as_ref().unwrap_or(&base), &base)
                     });
-                    // With a database and no known row, compares the row with the room itself: the former
-                    // home node might not have noticed that the database was restored from a backup.
+                    // The database might have been restored from a backup, unnoticed by the former home node.
+                    // So a row that this node has not seen before is compared with the room in memory.
                     let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
                     let known = base.or(known).filter(|known| *known != room)?;
                     Some(merge_row(state, &known, &room, is_same, dedup_id))
@@ -453,7 +454,7 @@ impl MucService {
             }
             if step.is_replicated() || step.has_room_ended {
                 if step.closed.is_some() {
-                    // deletes the room's data: the write that closed it might have been reported as failed
+                    // the write that closed the room might have seemed to fail, so its data might still exist
                     self.plan_clearing(name, self.running_reader(name));
                 }
                 self.carry_out_step(name, step).await;

@@ -10,11 +10,11 @@ use jabiru_xmpp::jid::BareJid;
 /// A group of stanzas that stay in order: while one is in transit, the next one goes to the same node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RoomFlow {
-    /// All stanzas for a room, except forwarded ones that `follow_forwarded` has sent to a different node.
+    /// The stanzas for a room. A forwarded stanza is left out if it takes another route than the rest.
     Room(BareJid),
-    /// One sender's stanzas that other nodes have forwarded. `hops` counts the forwards. It is part of the
-    /// key, so that a stanza that comes back to this node does not follow its own earlier route again.
-    /// Stanzas that are in transit together have taken the same way, and so have the same `hops`.
+    /// One sender's stanzas that other nodes have forwarded `hops` times. A stanza that comes back to this
+    /// node has more `hops`, so it is in another flow and does not repeat its own route. Stanzas that are in
+    /// transit together have the same `hops`, because they have come the same way.
     Forwarded { room: BareJid, sender: u64, hops: u8 },
 }
 
@@ -48,9 +48,9 @@ impl RoomRoutes {
         (to, RouteGuard { _room: Some(guard), _forwarded: None })
     }
 
-    /// Chooses the route of a stanza that has reached this node, `me`, after `hops` forwards. The stanza goes
-    /// to a former home node only if an earlier stanza of its `sender` is in transit there. Otherwise that
-    /// node is avoided, because it might send the stanza back.
+    /// Chooses the route of a stanza that was forwarded `hops` times to this node, `me`. It usually goes to
+    /// `home`, because a former home node might send it back. But if an earlier stanza of the same `sender`
+    /// is still in transit to a former home node, this stanza follows it.
     pub(super) fn follow_forwarded(
         &self,
         room: &BareJid,

@@ -1,7 +1,8 @@
-//! Records of the sessions that rooms have removed because their nodes fell silent. Every node keeps the
-//! records, because a room may move, be unloaded or end before the sessions are back. The room's home node
-//! then collects them. A starting node gets the records from the oldest node. They are only in memory: if all
-//! nodes that have them are down at once, the sessions are told on their return that they have left.
+//! When a node falls silent, rooms remove its sessions. This module records these **lost sessions**, so that
+//! the rooms can readmit them when the node is back. Every node keeps the records, because a room may move,
+//! be unloaded or end meanwhile. The room's home node then collects them. A starting node gets the records
+//! from the oldest node. The records are only in memory: if all nodes that have them are down at once, the
+//! returning sessions are told that they have left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,28 +22,28 @@ use crate::parts::sizes::{ENTRY_BYTES, history_message_bytes, occupant_bytes, ro
 use crate::parts::{HistoryMessage, LostSession, StoredRoom};
 use crate::state::RoomState;
 
-/// Tells the other nodes of a change to the record of a room's lost sessions. Usually the room's home node
-/// sends it, but any node can report that an account has ended.
+/// Tells the other nodes to update their record of a room's lost sessions. Usually the room's home node sends
+/// it, but any node can report that an account has ended.
 pub(in crate::service) const AWAIT: Service<(BareJid, AwaitedChange), ()> =
     Service::new(55, "awaited occupants", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Removes and returns a room's records of the sessions on the given nodes. If the `bool` is `true`, the
-/// answer includes sessions that were adopted.
+/// Asks a node which sessions of the given nodes a room has lost. The asked node then forgets these sessions.
+/// Sessions that were adopted are included only if the `bool` is `true`.
 pub(in crate::service) const COLLECT: Service<(BareJid, Vec<NodeId>, bool), Awaited> =
     Service::new(56, "returning occupants", Codec::POSTCARD, Codec::POSTCARD);
 
-/// Asks an older node for the records of rooms' lost sessions from before this node's start.
+/// A starting node asks an older node for the records that were made before its start.
 pub(in crate::service) const INHERIT: Service<(), Inheritance> =
     Service::new(57, "occupants awaited so far", Codec::POSTCARD, Codec::POSTCARD).repeatable();
 
-/// The maximum total size of the records of lost sessions. Further records are dropped with a warning, and
-/// their sessions are told on their return that they have left the room. Unmeasured default.
+/// The maximum total size of the records. Beyond it, a lost session is not recorded, and a warning is logged.
+/// When such a session returns, it is told that it has left the room. Unmeasured default.
 const BYTES_MAX: usize = 64 << 20;
 
 /// How long a room's lost sessions are remembered once none of them is on a silent node. Unmeasured default.
 const KEPT_TIME: Duration = Duration::from_secs(5 * 60);
 
-/// What is needed to restore a temporary room that has ended while it waited for sessions of silent nodes.
+/// The saved state of a temporary room. If the room ends, it is restored from this when lost sessions return.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::service) struct EmptiedRoom {
     stored: StoredRoom,
@@ -83,8 +84,8 @@ impl EmptiedRoom {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::service) enum AwaitedChange {
-    /// A backup node has adopted this session, which has got the room's messages up to the given step. The
-    /// session's `Lost` record is then used only by a copy of the room that has not seen the adoption.
+    /// A backup node has adopted this session. The number is the last step whose messages the session has
+    /// got. Its `Lost` record stays, but only for a copy of the room that does not know of the adoption.
     Adopted(Jid, SessionRef, u64),
     Lost(Vec<LostSession>),
     /// The room was unloaded. Contains its last state if it is temporary; a persistent room is on disk.
@@ -110,7 +111,7 @@ impl AwaitedChange {
     }
 }
 
-/// What a room needs to readmit its lost sessions. Version 0.3.0 appends a number, which is ignored.
+/// What a room needs to readmit its lost sessions. Version 0.3.0 sends an extra number, which is ignored.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Awaited {
     /// Each session, with how often the room was unloaded since its loss. Step numbers restart at each load.
@@ -128,7 +129,7 @@ pub(in crate::service) struct Inheritance {
     pub(in crate::service) times: Option<BTreeMap<NodeId, Duration>>,
 }
 
-/// The record of the sessions that one room has lost with silent nodes.
+/// The sessions that one room has removed because their nodes fell silent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::service) struct Record {
     awaited: Awaited,
@@ -168,7 +169,7 @@ fn address_bytes(jid: &Jid) -> usize {
     jid.as_str().len() + ENTRY_BYTES
 }
 
-/// This node's records of the sessions that rooms have lost with silent nodes.
+/// This node's records of lost sessions, one for each room.
 #[derive(Debug, Default)]
 pub(in crate::service) struct AwaitedByRoom {
     rooms: BTreeMap<BareJid, Record>,
@@ -182,13 +183,13 @@ impl AwaitedByRoom {
         self.rooms.is_empty()
     }
 
-    /// Whether a room waits for the return of a lost session on a node that `is_meant` selects.
+    /// Whether the room still waits for a lost session. Only nodes for which `is_meant` is `true` count.
     pub(super) fn awaits(&self, room: &BareJid, is_meant: impl Fn(NodeId) -> bool) -> bool {
         let Some(record) = self.rooms.get(room) else { return false };
         record.gone().any(|lost| lost.node().is_some_and(&is_meant))
     }
 
-    /// If a private room of this name waits for the return of a lost session, returns that room's founder.
+    /// The founder of the room, if the room was private when it lost a session for which it still waits.
     pub(super) fn private_founder(&self, room: &BareJid) -> Option<u32> {
         self.rooms.get(room)?.gone().find_map(|lost| lost.was_private.then_some(lost.founder))
     }
@@ -278,7 +279,7 @@ impl AwaitedByRoom {
         }
     }
 
-    /// The accounts that have an affiliation with one of the temporary rooms that are saved in the records.
+    /// The records contain saved temporary rooms. Returns the accounts that have an affiliation in them.
     pub(in crate::service) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let rooms = self.rooms.values().filter_map(|record| record.awaited.emptied.as_deref());
         rooms.flat_map(|room| room.stored.affiliations.keys())
@@ -300,7 +301,7 @@ impl AwaitedByRoom {
         }
     }
 
-    /// Forgets an adopted session. Returns the original session, and the last step whose messages it has got.
+    /// Forgets an adopted session. Returns its original, and the last step whose messages it has received.
     pub(super) fn take_adopted(&mut self, room: &BareJid, jid: &Jid) -> Option<(SessionRef, u64)> {
         let record = self.rooms.get_mut(room)?;
         let adopted = record.adopted.remove(jid)?;
@@ -308,8 +309,9 @@ impl AwaitedByRoom {
         Some(adopted)
     }
 
-    /// Makes the adopted sessions of `nodes` count as lost, for a copy of the room that has not seen the
-    /// adoptions. Their step numbers are marked as unusable, because that copy counts its steps differently.
+    /// Forgets that sessions of `nodes` were adopted, so that they count as lost again. This is for a copy of
+    /// the room that does not know of the adoptions. That copy numbers its steps differently, so the recorded
+    /// step numbers are marked as unusable.
     pub(super) fn forget_adoptions(&mut self, room: &BareJid, nodes: &[NodeId]) {
         let Some(Record { awaited, adopted, .. }) = self.rooms.get_mut(room) else { return };
         for (jid, (lost, unloads)) in &mut awaited.lost {
@@ -337,7 +339,7 @@ impl AwaitedByRoom {
         Awaited { lost: back, emptied }
     }
 
-    /// Forgets a room's lost sessions when none of them has been on a silent node for [`KEPT_TIME`].
+    /// Keeps a room's record while one of its sessions is on a silent node, and for [`KEPT_TIME`] after that.
     pub(super) fn expire(&mut self, now: Instant, is_silent: impl Fn(NodeId) -> bool) {
         self.rooms.retain(|_, record| {
             if record.nodes().any(&is_silent) {

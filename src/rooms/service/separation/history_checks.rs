@@ -1,7 +1,7 @@
-//! Adds messages that only a room's archive has to the room's history, and sends them to its occupants. Such
-//! messages come from a node that ran the room alone and then restarted: it has no copy to merge, only its
-//! disk. History and archive are compared after a node's return, a merge or an incomplete load of the
-//! history. This is repeated until all nodes have sent their parts of the archive.
+//! Compares a room's history with its archive. Messages that the history lacks are added to it, and sent to
+//! the occupants. They come from a node that ran the room alone and then restarted, so that they are only on
+//! its disk. The comparison runs after a node's return, a merge or an incomplete load of the history. It is
+//! repeated until all nodes have sent their parts of the archive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,12 +52,12 @@ impl HistoryChecks {
         Arc::new(Self { service: service.clone(), returns: AtomicU64::new(0), reading })
     }
 
-    /// Counts in `returns` if a node is new or back. Call it before the rooms learn of the new nodes, `now`.
+    /// Increments `returns` if a node is new or back. Call it before the rooms learn of the membership `now`.
     pub(in crate::service) fn note_returned_nodes(&self, now: &ClusterMembers) {
         let before = self.service.members.lock().clone();
         let has_returned = |member: &ClusterMember| {
             let known = before.as_ref().and_then(|before| before.get(member.node.id));
-            // also counts a node that leaves without having served: it brings its archived messages too
+            // a node that leaves before it has begun to serve counts too: it also brings archived messages
             let has_not_served = known.is_none_or(|known| known.state == NodeState::Joining);
             member.state == NodeState::Serving && known != Some(member)
                 || member.state == NodeState::Leaving && has_not_served
@@ -116,7 +116,7 @@ impl HistoryChecks {
             if is_whole || !is_compared {
                 let reading = self.reading.acquire().await;
                 let room_reader = self.reader_for_check(&name, number)?;
-                // reads twice the history's length, to find the archive's order even for its oldest messages
+                // reads twice as many as the history holds: the older half only serves to order the history
                 let count = self.service.config_of(&name).history_max.saturating_mul(2);
                 let is_unread =
                     self.service.read_room(&name, |state| state.home.unread_before > 0)?;
@@ -138,8 +138,9 @@ impl HistoryChecks {
         }
     }
 
-    /// Merges the copies of a room. Returns its archive reader, the sessions that get its messages, and the
-    /// time of its last merge. Returns `None` if this node cannot open the room as its home node.
+    /// Merges the copies of a room. Then returns the room's archive reader, the sessions of its occupants and
+    /// subscribers, and the time of its last merge. `None` if this node cannot open the room as its home
+    /// node.
     pub(in crate::service) async fn united_sessions(
         &self,
         name: &BareJid,
@@ -158,7 +159,7 @@ impl HistoryChecks {
         self.service.run_in_queue(name, job).await?
     }
 
-    /// Returns a test for whether catching up gives a session all messages that it has missed in this room.
+    /// Returns a predicate: will catching up give this session all messages that it has missed in the room?
     pub(in crate::service) fn catches_up(&self, name: &BareJid) -> impl Fn(&Jid) -> bool + use<> {
         let is_archived = self.service.has_archive(name);
         let modules = Arc::clone(&self.service.modules);
@@ -197,8 +198,8 @@ impl HistoryChecks {
         latest.inspect_err(|error| warn!(%error, room = %name, "cannot read a room's history")).ok()
     }
 
-    /// Adds the messages in `archived` that the history lacks. Returns `None` if that has failed. `is_whole`
-    /// says that no other node has further messages. Must run in the room's queue.
+    /// Adds to the history those `archived` messages that it lacks. Returns `None` on failure. Set `is_whole`
+    /// if no other node has further messages. Must run in the room's queue.
     async fn add_late_messages(
         &self,
         name: &BareJid,
