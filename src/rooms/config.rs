@@ -231,8 +231,8 @@ impl Config {
         (!is_language(&self.defaults.language)).then(|| ("muc.defaults.language", reason()))
     }
 
-    /// Returns this section as JSON. Nodes compare its hash to detect differing settings. If `creation` and
-    /// all later keys have their defaults, they are left out, so that the text stays as in version 0.2.0.
+    /// Returns this section as JSON. Nodes compare its hash to detect differing settings. Version 0.2.0 lacks
+    /// the keys from `creation` on. To get the same hash, they are left out if they all have their defaults.
     pub fn shared_json(&self) -> String {
         let json = |config: &Self| {
             // version 0.2.0 lacks these keys

@@ -27,7 +27,7 @@ const SIGNALS_PER_MESSAGE: u32 = 3;
 impl RoomHandler<'_> {
     fn is_unlimited(&self) -> bool {
         let occupant = self.state.occupant_by_jid(&self.from);
-        // a stanza that is handled again after its changes were stored has been counted the first time
+        // a stanza that changes the disk is handled before and after the write, and counts only once
         self.access.is_stored
             || occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
             || self.authority() >= Affiliation::Admin
@@ -51,7 +51,6 @@ impl RoomHandler<'_> {
         is_admitted
     }
 
-    /// Counts the stanza. Fails with `policy-violation` if its sender has exceeded the limit.
     pub(super) fn check_rate(&mut self, traffic: Traffic) -> Result<(), StanzaError> {
         match self.admit(traffic) {
             true => Ok(()),
@@ -61,8 +60,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Starts the sender's slow-mode pause. If the previous pause is not over, answers with an error and
-    /// returns `false`.
+    /// Applies the slow mode to a message. Returns `true` if the sender may write, and starts its next pause.
+    /// If the sender's last pause is not over, answers with an error and returns `false`.
     pub(super) fn admit_text(&mut self) -> bool {
         let seconds = self.state.home.rows.options.slow_mode_seconds;
         if seconds == 0 || self.is_unlimited() {
@@ -90,8 +89,8 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Sends presence that was withheld because its occupant had exceeded the flood limit. It stays withheld for
-/// a later call if the occupant is still above the limit at `now`, or if the step would get too many stanzas.
+/// Sends the presence that the flood limit has held back. An occupant's presence waits for a later call if
+/// the occupant is still above the limit at `now`, or if this step has too many stanzas already.
 pub(super) fn announce_withheld_presence(
     state: &mut RoomState,
     config: &Config,

@@ -130,8 +130,8 @@ pub(super) struct RoomHandler<'a> {
     pub(super) defers_departures: bool,
 }
 
-/// Handles a stanza. One that changes the disk takes two calls: before and after the write
-/// (`rows::row_access`). Changes nothing if the room has already handled the stanza completely.
+/// Handles a stanza. If the stanza changes stored data, call this twice: first to plan the write, and again
+/// after the write (`rows::row_access`). Changes nothing if the stanza was completely handled before.
 pub fn handle_with_rows(
     state: &mut RoomState,
     input: &RoomInput,
@@ -168,8 +168,8 @@ pub fn handle_with_rows(
     finish_step(state, step, was_persistent)
 }
 
-/// Whether `input` repeats an owner's request after which an empty room ceases to exist: `<destroy/>`, a
-/// cancelled configuration, or one that makes the room temporary.
+/// Whether `input` is a repeated request that can end a room. An owner can end a room by `<destroy/>`, by
+/// cancelling its first configuration, or by making an empty room temporary.
 pub(super) fn repeats_end(input: &RoomInput) -> bool {
     let persistent = RoomSettings { is_persistent: true, ..RoomSettings::default() };
     let is_end = |child: &Element| {
@@ -239,7 +239,7 @@ impl RoomHandler<'_> {
             Kind::Presence(_) => Ok(()),
             Kind::Iq(_) if is_to_occupant => self.handle_occupant_iq(),
             Kind::Iq(IqType::Result | IqType::Error) => Ok(()),
-            // a repeated request to destroy the room succeeds again, though no room is left to recognise it
+            // the first request might have ended the room, so its repetition gets a result, not an error
             _ if !self.state.exists() && repeats_end(self.input) => {
                 self.reply_result(Bytes::new());
                 Ok(())
@@ -319,7 +319,6 @@ impl RoomHandler<'_> {
         self.step.outputs.push(output);
     }
 
-    /// Sends a stanza to the sender of the handled stanza.
     pub(super) fn reply(&mut self, stanza: &Stanza) {
         if self.origin == Origin::User {
             self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);

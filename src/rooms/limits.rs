@@ -34,8 +34,9 @@ pub(super) const SUBSCRIBERS_MAX: usize = 5_000;
 /// the room. Unmeasured default.
 pub(super) const REMOTE_SUBSCRIBERS_MAX: usize = 1_000;
 
-/// An account with this many subscriptions can add only rooms with the option `subscribe_members`. Each query
-/// of the account's archive reads the archives of all its subscribed rooms. Unmeasured default.
+/// The maximum number of rooms to which an account subscribes. Rooms with the option `subscribe_members` can
+/// still be added. The limit exists because each query of the account's archive also reads the archives of
+/// all these rooms. Unmeasured default.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 1_000;
 
 /// The size limit for one kind of text, and the error message for longer texts.
@@ -52,7 +53,6 @@ pub(super) struct TextLimit {
 pub(super) const REASON_LIMIT: TextLimit =
     TextLimit { bytes_max: 4_096, refusal: "a reason has at most 4096 bytes" };
 
-/// Limit for the name, the description or the password of a room.
 pub(super) const SETTING_LIMIT: TextLimit = TextLimit {
     bytes_max: 1_023,
     refusal: "a name, a description or a password has at most 1023 bytes",
@@ -62,12 +62,11 @@ pub(super) const SETTING_LIMIT: TextLimit = TextLimit {
 pub(super) const PRESENCE_LIMIT: TextLimit =
     TextLimit { bytes_max: 4_096, refusal: "a presence in a room has at most 4096 bytes" };
 
-/// Limit for a message that sets the subject.
 pub(super) const SUBJECT_LIMIT: TextLimit =
     TextLimit { bytes_max: 8_192, refusal: "a subject has at most 8192 bytes" };
 
-/// Limit for the id of an invitation, a declined invitation, a request for voice or a retracted
-/// message, which the room repeats to each recipient.
+/// Limit for the ids that the room copies to each recipient: those of invitations, declined invitations,
+/// requests for voice and retracted messages.
 pub(super) const ID_LIMIT: TextLimit =
     TextLimit { bytes_max: 1_023, refusal: "the id of this message has at most 1023 bytes" };
 
@@ -76,7 +75,6 @@ pub(super) const ID_LIMIT: TextLimit =
 pub(super) const VCARD_LIMIT: TextLimit =
     TextLimit { bytes_max: 131_072, refusal: "the vCard of a room has at most 131072 bytes" };
 
-/// The size of a text in bytes, after XML escaping.
 pub(super) fn escaped_bytes(text: &str) -> usize {
     let mut escaped = Vec::new();
     escape_text(text, &mut escaped);
@@ -90,10 +88,6 @@ impl TextLimit {
         self.check(text.map_or(0, escaped_bytes))
     }
 
-    /// Checks the size of a text.
-    ///
-    /// # Errors
-    /// `not-acceptable` if the text has more than `bytes_max` bytes; the error's text states the limit.
     pub(super) fn check(self, bytes: usize) -> Result<(), StanzaError> {
         match bytes > self.bytes_max {
             true => Err(StanzaError::from(StanzaCondition::NotAcceptable).with_text(self.refusal)),

@@ -112,7 +112,8 @@ pub fn for_session(event: &Stanza, account: &BareJid) -> Stanza {
     Stanza { payload: [&event.payload, NO_STORE].concat().into(), ..event }
 }
 
-/// Adds the author's real address to a serialised message. Subscribers get no presence that shows it.
+/// Adds the author's real address to a serialised message. Occupants learn that address from the author's
+/// presence, but subscribers do not.
 pub fn with_author(message: &Bytes, author: &str) -> Bytes {
     let Some(open) = message.strip_suffix(b"</message>") else { return message.clone() };
     let x = Element::new("x", MUC_USER).child(Element::new("item", MUC_USER).attr("jid", author));

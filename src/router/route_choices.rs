@@ -1,6 +1,7 @@
-//! Lets handovers and adoptions wait for *open choices*. A choice is open from when a thread reads the
-//! session table to choose a stanza's sessions until it has queued the stanza. A barrier covers only queued
-//! stanzas, and the operating system can suspend the thread in between for longer than a barrier takes.
+//! Lets handovers and adoptions wait for *open choices*. A thread chooses a stanza's sessions from the
+//! session table, and then queues the stanza. Between the two, the choice is open. A barrier is not enough:
+//! it covers only queued stanzas, and the operating system can suspend the thread for longer than a barrier
+//! takes.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;

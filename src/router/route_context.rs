@@ -23,11 +23,11 @@ pub struct RouteContext {
     pub is_first: bool,
     /// Whether the stanza might have been handled before, by a lost node or a failed task.
     pub is_repeated: bool,
-    /// Whether `is_repeated` is only a guess from the message's content. Such a message might be new, so
-    /// unlike a certain repetition it must not overtake earlier stanzas.
+    /// Whether `is_repeated` is only a guess from the message's content. The message might then be new, so it
+    /// must not overtake earlier stanzas. A message that is known to be a repetition may overtake them.
     pub may_be_new: bool,
-    /// Sessions that began after the original of this repeated message was archived, and so get neither the
-    /// message nor a carbon copy ([`Router::sessions_since`](crate::Router::sessions_since)).
+    /// If the message is a repetition: the sessions that began after the original was archived. They get
+    /// neither the message nor a carbon copy ([`Router::sessions_since`](crate::Router::sessions_since)).
     pub later_sessions: Box<[SessionRef]>,
     /// The stanza's deduplication id. A message normally gets one at the latest when it is sent to another
     /// node. Changes of accounts, and presence and IQs for chat rooms and components can have one too.
@@ -35,8 +35,8 @@ pub struct RouteContext {
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// Whether the stanza is a client's request to its own account, and this node's disk may
-    /// lack a change that the client has made. If so, the account's home node answers.
+    /// Whether this request of a client to its own account must go to the account's home node. The reason is
+    /// that this node's disk might still lack an earlier change by that client.
     pub follows_account_change: bool,
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
@@ -44,17 +44,17 @@ pub struct RouteContext {
     /// A guard that is kept until the nodes of the recipient's sessions have the stanza. Later stanzas
     /// between the same addresses may be waiting for it to be dropped.
     pub transit: Transit,
-    /// A guard that delays the acknowledgement to a message's sender, who will not repeat an acknowledged
-    /// message. It is kept until each recipient session has the message in its copy, or on its node if it has
-    /// no copy. If the message goes to the offline store, the guard is also kept until it is stored.
+    /// A guard that delays the acknowledgement to the sender, because after that the sender will not repeat
+    /// the message. It is kept until the copy of each recipient session has the message. For a session
+    /// without a copy, the session's node must have it. For an offline message, the mailbox must have it.
     pub receipt: Transit,
     /// If a server event about this message waits for its archive id, the archive sends that id here.
     pub archive_id: Option<ArchiveIdSender>,
     /// Whether the message is in the queues of disconnected sessions, and only has to reach the mailbox.
     pub is_queued: bool,
-    /// Whether the stanza's intended session has ended, or another node has found no session. A message might
-    /// then go to the mailbox even if a new session has its address, so as not to overtake the offline
-    /// messages that the new session has yet to fetch.
+    /// Whether the stanza's session has ended, or another node has found no session for it. The client might
+    /// have a new session that has not fetched its offline messages yet. A message then goes to the mailbox
+    /// too, so that it does not overtake them.
     pub has_missed_session: bool,
 }
 

@@ -27,7 +27,6 @@ const KICK_OR_ACCOUNT_END: Service<Bytes, Bytes> =
     Service::new(KICK.topic(), "end of sessions or accounts", Codec::BYTES, Codec::BYTES);
 
 impl Router {
-    /// Registers the handlers for commands that any node sends about this node's sessions.
     pub(super) fn serve_session_commands(self: &Arc<Self>) {
         let cluster = &self.modules.cluster;
         cluster.serve(KICK_OR_ACCOUNT_END, self, |router, request, reply| {

@@ -20,7 +20,7 @@ static NAMESPACES: LazyLock<[Finder<'static>; 2]> =
 #[derive(Debug)]
 pub struct SettledCall {
     id: String,
-    /// The other party. `None` if the message that stops the ringing goes to the account's own devices.
+    /// The other party. `None` if the account has sent the message to its own devices, to stop the ringing.
     caller: Option<BareJid>,
     /// The sender of the message that takes, rejects or finishes the call.
     pub by: Jid,
@@ -33,7 +33,7 @@ impl SettledCall {
             && NAMESPACES.iter().any(|namespace| may_hold(&message.payload, namespace))
     }
 
-    /// Returns the call that `message`, from or to `account`, takes, rejects or finishes.
+    /// If `message` takes, rejects or finishes a call, returns that call. `message` is from or to `account`.
     pub fn of(message: &Stanza, account: &BareJid) -> Option<Self> {
         let by = message.from.as_ref().filter(|_| Self::may_be_in(message))?;
         let is_own = by.bare_str() == account.as_str();

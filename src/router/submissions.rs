@@ -14,8 +14,8 @@ use crate::extension::reach::{HookVerdict, Way};
 use crate::route_context::RouteContext;
 
 /// Sends a message as if a client of its `from` had sent it: it is archived, copied to the sender's sessions
-/// and delivered. The returned `Submission` records what this node does with the message, so it is best to
-/// call this on the recipient's home node.
+/// and delivered. Call this on the recipient's home node if possible, because the returned `Submission`
+/// records only what this node does with the message.
 ///
 /// If `is_repeated` is set, the message may have been sent before with the same `dedup_id`. Archives and
 /// sessions that have it then do not get it again.
@@ -47,7 +47,7 @@ pub fn submit(
     submission
 }
 
-/// Whether a stanza is a message that an account or a room of this server may store.
+/// Whether `stanza` is a message that this server might store, for one of its accounts or rooms.
 pub(crate) fn may_be_stored(router: &Router, stanza: &Stanza) -> bool {
     let (Kind::Message(_), Some(to)) = (stanza.kind, &stanza.to) else { return false };
     is_conversation(stanza.kind) && router.modules.serves(to.domain())

@@ -15,12 +15,12 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Maximum number of recorded accounts. Further ones are dropped, with a warning. Unmeasured default.
+/// Maximum number of unreadable accounts to record. More are ignored, with a warning. Unmeasured default.
 const ACCOUNTS_MAX: usize = 50_000;
 
 /// Maximum total size of the held-back unavailable presence. Presence between readable accounts can fill only
-/// half of it. At the limit, new presence is dropped with a warning, because clients are least likely to have
-/// seen those sessions as available. This is an unmeasured default.
+/// half of it. At the limit, the newest presence is dropped with a warning: clients are less likely to have
+/// seen its sender online than the earlier senders. This is an unmeasured default.
 const FAREWELL_BYTES_MAX: usize = 8 << 20;
 
 /// A function that reads an account's rows again after a failed read, to test whether they are readable.
@@ -55,7 +55,7 @@ pub(crate) struct Omissions {
 #[derive(Debug, Default)]
 pub(crate) struct UnreadState {
     pub(crate) omissions: Omissions,
-    /// For each unreadable account, the read that failed. Removed while the held-back stanzas are being sent.
+    /// The read to retry for each unreadable account. `begin` removes the accounts that are readable again.
     pub(crate) reads: BTreeMap<BareJid, RowsRead>,
     farewell_bytes: usize,
     overflow_warning: LogRateLimiter,
@@ -82,7 +82,7 @@ impl UnreadRows {
         self.0.borrow().omissions.accounts.is_empty()
     }
 
-    /// Records an account whose `read` has failed. Returns `true` if this adds the account to `reads`.
+    /// Records that `read` has failed for `account`. Returns `true` if no retry was planned for it yet.
     pub(crate) fn insert(&self, account: &BareJid, since: u64, read: RowsRead) -> bool {
         self.0.send_if_modified(|state| {
             let accounts = &mut state.omissions.accounts;
@@ -96,7 +96,7 @@ impl UnreadRows {
         })
     }
 
-    /// Records that held-back PEP events of all still unreadable accounts might go back to the time `since`.
+    /// Records that the accounts that are still unreadable might lack PEP events from as early as `since`.
     pub fn reach_back(&self, since: u64) {
         self.0.send_if_modified(|state| {
             let mut has_changed = false;
@@ -169,7 +169,7 @@ impl UnreadRows {
         self.keep(omissions.farewells, true);
     }
 
-    /// Returns what was held back for the `readable` accounts. It stays recorded until [`Self::finish`].
+    /// Returns what to send now that the accounts in `readable` can be read. [`Self::finish`] forgets it.
     pub(crate) fn begin(&self, readable: &BTreeSet<BareJid>) -> Omissions {
         let mut due = Omissions::default();
         self.0.send_modify(|state| {

@@ -67,7 +67,6 @@ impl RoomState {
         }
     }
 
-    /// The text of the subject; empty if there is none.
     pub(crate) fn subject_text(&self) -> String {
         let children = children_of(&self.subject_message());
         let subject = children.iter().find(|element| element.is("subject", CLIENT));

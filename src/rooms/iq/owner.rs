@@ -80,9 +80,10 @@ impl RoomHandler<'_> {
                 let mut changes = RowChanges::new(&self.state.jid, self.access);
                 changes.set_options(self.state.founder, old_options, &options);
                 let subscriptions = self.plan_endings(&[], (&settings, &options), &mut changes);
-                // Records whether an owner has opened a members-only or password-protected room to all. Only
-                // then may an open room show messages from a protected time, which could otherwise be a
-                // namesake's. The first configuration of a room without messages does not count.
+                // Records whether an owner has changed the room from private (members-only or with a
+                // password) to open. Without this record, an open room hides all messages that were written
+                // in a private room, because they could be a namesake's. The first configuration is not
+                // recorded if the room has no messages yet.
                 if settings.is_private() != self.state.stored.settings.is_private()
                     && (self.state.locked_since.is_none() || !self.state.history.is_empty())
                 {
@@ -96,9 +97,9 @@ impl RoomHandler<'_> {
                 let is_same = settings == self.state.stored.settings
                     && options == *old_options
                     && (choice.is_none() || choice == before);
-                // If this node's rows may be stale, the fields that the sender intends to set are written
-                // even if unchanged. An operator intends each field that it sends. A client always sends all
-                // fields, so it counts as intending them only if it changes none.
+                // If this node's rows may be stale, a field can look unchanged although another node has
+                // changed it. So each field of the form is written. This is not done if a client changes
+                // something: clients always send all fields, even those that the user did not mean to set.
                 let restates = (is_same || self.origin == Origin::Operator)
                     && settings.is_persistent
                     && self.access.must_restate();
@@ -165,7 +166,6 @@ impl RoomHandler<'_> {
         self.send_status_codes([code].into_iter().chain(archive));
     }
 
-    /// Sends status codes about the configuration to all occupants, unless `codes` is empty.
     pub(crate) fn send_status_codes(&mut self, codes: impl IntoIterator<Item = u16>) {
         let mut codes = codes.into_iter().peekable();
         if codes.peek().is_some() {
@@ -174,7 +174,6 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Closes the room at the request of its owner, informs the occupants, and answers.
     fn destroy(&mut self, request: &Element) -> Result<(), StanzaError> {
         let text = |name: &str| request.find(name, MUC_OWNER).map(Element::own_text);
         let (password, reason) = (text("password"), text("reason"));

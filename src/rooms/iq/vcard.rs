@@ -81,7 +81,6 @@ pub fn announce_vcard(state: &mut RoomState, request: &RoomInput, vcard: &Bytes)
 }
 
 impl RoomHandler<'_> {
-    /// Handles a request for the room's vCard, or an owner's request to change it.
     pub(super) fn handle_vcard(&mut self) -> Result<(), StanzaError> {
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
             let vcard = self.context.vcard.cloned();

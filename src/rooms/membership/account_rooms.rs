@@ -29,7 +29,7 @@ const PARALLEL_MAX: usize = 256;
 const UNCHECKED_MAX: usize = 100;
 
 impl StoredRoom {
-    /// The accounts and domains that are members, admins or owners, without those in the table `MEMBERS`.
+    /// The room's owners, admins and members, including domains. Members in the table `MEMBERS` are left out.
     pub(crate) fn affiliated(&self) -> impl Iterator<Item = &BareJid> {
         let entries = self.affiliations.iter();
         entries.filter(|(_, entry)| entry.affiliation >= Affiliation::Member).map(|(jid, _)| jid)
@@ -51,7 +51,7 @@ pub async fn rooms_naming(
     Ok(rooms.split_off(from).iter().filter_map(|room| BareJid::parse(room).ok()).collect())
 }
 
-/// An account's relation to a persistent room of which it is at least a member, or a subscriber.
+/// An account's relation to a persistent room. The account is an owner, an admin, a member or a subscriber.
 #[derive(Debug, Clone)]
 pub struct Standing {
     /// The room.

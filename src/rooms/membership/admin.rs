@@ -81,8 +81,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Whether the client has sent again a request by which it has already lowered its own affiliation. Such
-    /// a request gets a result, although the sender has lost the right to make it.
+    /// Whether the sender has given up its rights as an admin or owner, and now repeats that request. The
+    /// repetition gets a result, although the sender may no longer change affiliations.
     fn repeats_resignation(&self, items: &[&Element]) -> bool {
         let own = self.authority();
         let is_done = |item: &&Element| {
@@ -240,7 +240,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Refuses a request whose changes would take more stanzas to announce than one request may cause.
+    /// Refuses a request if the room would have to send too many stanzas to announce its changes.
     ///
     /// A request with one item that concerns one occupant is never refused. Neither is a single item that
     /// only removes occupants, such as the ban of a flooding domain. Each occupant can be removed only once,
@@ -361,7 +361,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Applies and announces a new affiliation. [`Self::prepare_entries`] must have returned `true` for it.
+    /// Applies and announces a new affiliation. Store it first: [`Self::prepare_entries`] must return `true`.
     pub(crate) fn change_affiliation(
         &mut self,
         account: &BareJid,
@@ -449,7 +449,6 @@ impl RoomHandler<'_> {
             || self.authority() >= Affiliation::Admin
     }
 
-    /// Whether the sender may see which accounts have the affiliation `wanted`.
     pub(super) fn may_see_affiliations(&self, wanted: Affiliation) -> bool {
         let own = self.authority();
         own >= Affiliation::Admin
@@ -471,7 +470,6 @@ impl RoomHandler<'_> {
     }
 }
 
-/// Keeps only the last item for each nickname and for each account.
 fn last_of_each_target(mut items: Vec<AdminItem>) -> Vec<AdminItem> {
     let (mut nicks, mut accounts) = (HashSet::new(), HashSet::new());
     items.reverse();

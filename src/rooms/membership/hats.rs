@@ -87,7 +87,7 @@ fn table<const N: usize>(title: &str, vars: [&str; N], rows: Vec<[&str; N]>) -> 
 }
 
 impl RowCache {
-    /// The field for service discovery by which clients notice that the hats have changed.
+    /// A hash of all hats, as a field for service discovery. It lets clients notice changes.
     pub(crate) fn hats_field(&self) -> Option<Field> {
         let hats = postcard::to_stdvec(&self.hats).ok().filter(|_| !self.hats.is_empty())?;
         Some(Field::text("hats#hash", format!("{:016x}", stable_hash(&hats))))
@@ -202,7 +202,7 @@ impl RoomHandler<'_> {
         if uri.is_empty() { Err(bad_payload("the URI of the hat is missing")) } else { Ok(uri) }
     }
 
-    /// Creates, changes or destroys a hat. Returns `false` if the change is not stored yet (`store_rows`).
+    /// Creates, changes or destroys a hat. Returns `false` if the room service must first store the change.
     fn change_hat(
         &mut self,
         command: HatCommand,
@@ -259,7 +259,7 @@ impl RoomHandler<'_> {
         Ok(true)
     }
 
-    /// Assigns or unassigns an account's hat. Returns `false` if the change is not stored yet (`store_rows`).
+    /// Assigns or unassigns a hat. Returns `false` if the room service must first store the change.
     fn change_worn_hats(
         &mut self,
         command: HatCommand,

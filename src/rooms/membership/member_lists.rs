@@ -21,8 +21,8 @@ use crate::stanzas::pages::{PAGE_MAX, PagePlace, PageRequest, answer_set};
 use crate::stanzas::{self, LIST_VERSIONS};
 use crate::state::RoomState;
 
-/// The most entries that a client gets if it does not ask for pages: of a longer list, it gets only this
-/// first page. The limit is higher than the number of affiliations that version 0.1.0 allowed in a room.
+/// A client that does not ask for pages gets at most this many entries of a list. Version 0.1.0 allowed fewer
+/// affiliations than this in a room.
 const UNPAGED_MAX: usize = 20_000;
 
 /// The maximum length of the list of affiliations that a client gets on entering. If the list is longer, the
@@ -91,7 +91,6 @@ impl RoomState {
 }
 
 impl RoomHandler<'_> {
-    /// Answers with the accounts that have one of the affiliations `wanted`.
     pub(super) fn reply_affiliations(
         &mut self,
         wanted: &[Affiliation],

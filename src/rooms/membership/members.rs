@@ -79,8 +79,8 @@ impl StoredRoom {
         let (accounts, mut rows) =
             self.surplus_members(room, Founder::ANY, RowAccess::default())?;
         accounts.iter().for_each(|account| drop(self.affiliations.remove(account)));
-        // removing the room's row in `INDEXED` makes nodes of version 0.3.0 add the room to its members'
-        // `ACCOUNT_ROOMS` again. The removal comes last, so that those nodes find the rows of all members.
+        // Version 0.3.0 lists each room in its members' `ACCOUNT_ROOMS`, and records that in `INDEXED`.
+        // Removing the record makes such nodes do it again. It comes last, so that they find all members.
         rows.push(INDEXED.remove(room.as_str(), &()));
         Ok(rows)
     }
@@ -101,8 +101,8 @@ impl RoomHandler<'_> {
         Ok(self.step.row_changes.is_empty() && self.step.planned_room.is_none())
     }
 
-    /// Asks the room service to store the room's row in `ROOMS` with `changes` applied. Returns `true` if
-    /// nothing is left to store. If the stanza also needs [`Self::store_rows`], call this function first.
+    /// Asks the room service to apply `changes` to the room's row in `ROOMS`. Returns `true` if no write is
+    /// needed. Call this before [`Self::store_rows`], whose result also says whether this write is pending.
     pub(crate) fn store_room(&mut self, changes: &[RoomChange]) -> bool {
         let persists = |change: &RoomChange| match change {
             RoomChange::Settings(settings) => settings.is_persistent,
@@ -118,9 +118,10 @@ impl RoomHandler<'_> {
         false
     }
 
-    /// Decides in which row each new affiliation is stored, checks the room's limits, and asks the room
-    /// service to store these rows and `changes`. Returns `false` if the caller must stop and wait for that
-    /// write. `learn` must have been called for the accounts.
+    /// Checks new affiliations against the room's limits, and asks the room service to store them together
+    /// with `changes`. Each goes either into the room's row in `ROOMS`, or into a row of its own in
+    /// `MEMBERS`. Returns `false` if the caller must return: the stanza is handled again after the write. The
+    /// caller must first load the accounts' present rows into the cache, by `learn`.
     pub(crate) fn prepare_entries(
         &mut self,
         entries: &[NewEntry<'_>],
@@ -215,8 +216,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Sets an affiliation in the room's state, or in the cache of `MEMBERS` if `prepare_entries` has put it
-    /// into that table.
+    /// Sets an affiliation in memory, usually in the room's state. If `prepare_entries` has chosen the table
+    /// `MEMBERS` for it, it goes into the cache of that table instead.
     pub(crate) fn set_entry(&mut self, account: &BareJid, entry: AffiliationEntry) {
         let before = self.state.affiliation(account);
         if before == Affiliation::Outcast

@@ -26,8 +26,8 @@ const NICK: &str = "muc#register_roomnick";
 /// The field by which an account asks to hear of messages while it is away.
 const OFFLINE: &str = "{http://tigase.org/protocol/muc}offline";
 
-/// Accounts without an affiliation cannot register once a room has this many more registrations than members.
-/// Unmeasured default: twice the largest number of occupants.
+/// A room accepts one registration for each member, plus this many. Beyond that, only accounts with an
+/// affiliation can register. Unmeasured default: twice the largest number of occupants.
 const STRANGERS_MAX: usize = 10_000;
 
 /// Replaces `STRANGERS_MAX` for accounts on other servers. It is lower, because another server can invent any
@@ -78,13 +78,12 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Returns `reserved`, or if that is empty, the sender's current nickname in the room.
     fn suggested_nick(&self, reserved: &str) -> Box<str> {
         let occupant = self.state.occupant_by_jid(&self.from).filter(|_| reserved.is_empty());
         occupant.map_or(reserved, |occupant| occupant.address.resource()).into()
     }
 
-    /// Sends the registration form, even to a registered account: clients change [`OFFLINE`] through it.
+    /// Sends the registration form. A registered account gets it too, so that it can change [`OFFLINE`].
     fn reply_registration_form(
         &mut self,
         account: &BareJid,

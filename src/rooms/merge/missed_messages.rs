@@ -1,6 +1,6 @@
 //! Finds the messages that occupants have missed while two copies of their room were running: during a
-//! network split, or while its home node was frozen. A session that both copies have listed all along has
-//! missed nothing: one copy has written to the original session, and the other to the adopted one.
+//! network split, or while its home node was frozen. A client that was in both copies all the time has missed
+//! nothing. One copy wrote to its original session, and the other to the session that was adopted from it.
 
 use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
@@ -14,13 +14,13 @@ use crate::state::step::{RoomOutput, RoomRecipients};
 /// The id of the presence that asks a client to enter again because it has missed messages.
 pub(crate) const MESSAGES_MISSED_ID: &str = "jabiru-messages-missed";
 
-/// Compares two copies of a room before they are merged. Returns a function that takes the merged room, and
-/// gives the stanzas for the sessions that only one copy listed.
+/// Finds what the sessions that only one copy of a room lists have missed. Call this before the merge. After
+/// the merge, call the returned function with the merged room, to get the stanzas to send.
 ///
-/// These sessions get the messages that they have missed from the other copy's history. `catches_up` says
-/// whether a session gets the archived messages anyway, by catching up; it then gets only unarchived ones
-/// here. If the history does not reach back to the split, users of other servers are told that they have
-/// left, so that their clients enter again and read the archive.
+/// Each such session gets its missed messages from the other copy's history. If `catches_up` is true for a
+/// session, it gets archived messages by catching up, so only unarchived ones are sent here. If the history
+/// does not reach back to the split, users of other servers are told that they have left. Their clients then
+/// enter again and read the archive.
 pub(crate) fn missed_messages(
     ours: &RoomState,
     theirs: &RoomState,

@@ -59,9 +59,9 @@ pub(super) fn merge_changes(
             entries.push((account, theirs));
         }
     }
-    // If each side has removed some owners and none would be left, our owners stay. If one side alone has
-    // removed the last owner, the room gets no owner: that owner's account was deleted, and a later account
-    // of the same name must not inherit the room.
+    // The merge might leave the room without an owner. If that is because both sides have removed owners, our
+    // owners stay. If one side alone has removed the last owner, that owner's account was deleted. The room
+    // then stays without an owner, so that a later account of the same name does not inherit it.
     let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
     let stays = |(account, entry): (&BareJid, &AffiliationEntry)| {
         is_owner(entry) && entries.iter().all(|(changed, _)| *changed != account)
@@ -117,18 +117,19 @@ fn merge_settings(base: &RoomSettings, ours: &RoomSettings, theirs: &RoomSetting
     choose_settings((ours, base), theirs, ours)
 }
 
-/// Combines `then` and `otherwise`. A setting or an affiliation comes from `then` if its value in `row`
-/// equals that in `base`, the state before a split. Everything else comes from `otherwise`.
+/// Builds a room field by field. If a setting or an affiliation is the same in `row` and in `base`, it is
+/// taken from `then`. Everything else is taken from `otherwise`.
 ///
-/// `row` is the stored room, in which the latest write of each field has won. A side that has changed a field
-/// and then reset it seems to have changed nothing; only `row` shows whether that reset was the latest write.
+/// `base` is the room before a split, and `row` is the room on disk, where the latest write of a field wins.
+/// The merge uses this to notice a field that one side has changed and then changed back. That side's copy
+/// looks unchanged, so only `row` shows whether its write was the latest.
 pub(super) fn where_row_has_base(
     (row, base): (&StoredRoom, &StoredRoom),
     then: &StoredRoom,
     otherwise: &StoredRoom,
 ) -> StoredRoom {
     let mut chosen = otherwise.clone();
-    // a room that was temporary before the split had no row then, so `row` cannot show a reset to `base`
+    // a temporary room has no row, so `row` was first written during the split and says nothing about resets
     if !base.settings.is_persistent {
         return chosen;
     }
@@ -171,8 +172,8 @@ fn choose_settings(
 }
 
 /// Merges into `state` the changes that the other side of a network split has made to the room's row. `known`
-/// is the row before those changes, and `row` is the row as it is on disk now. `is_same_creation` says
-/// whether `row` has the same founder and `Creation` as `state`.
+/// is the row before those changes, and `row` is the row as it is on disk now. `is_same_creation` is `false`
+/// if `row` might belong to a namesake, because its founder or its `Creation` is not that of `state`.
 pub fn merge_row(
     state: &mut RoomState,
     known: &StoredRoom,
@@ -193,8 +194,8 @@ pub fn merge_row(
 
 /// Turns a temporary room into the persistent room that is stored in `row`.
 ///
-/// This is needed if an import or another node has stored a persistent room at the address of a
-/// running temporary room. For `is_same_creation`, see [`merge_row`].
+/// This is needed if an import or another node has stored a persistent room at the address of a running
+/// temporary room. `is_same_creation` is `false` if `row` might be a namesake's, as in [`merge_row`].
 pub fn become_stored_room(
     state: &mut RoomState,
     row: &StoredRoom,
@@ -218,9 +219,9 @@ pub fn become_stored_room(
     RoomStep { row_action: RoomRowAction::Keep, ..finish_step(state, step, was_persistent) }
 }
 
-/// Removes the occupants who have no affiliation in `row`, if `row` has a password that they have never
-/// given. Does so only if `row` belongs to another room than `state`: an owner of `state` has no affiliation
-/// in `row`, or `state` is an open room that was created separately.
+/// Removes the occupants who have never given the password of `row`, unless they have an affiliation there.
+/// This happens only if `row` belongs to a namesake. It counts as a namesake's if an owner of `state` has no
+/// affiliation in it, or if `state` is an open room that was created separately.
 fn remove_strangers(
     state: &mut RoomState,
     row: &StoredRoom,
@@ -235,7 +236,7 @@ fn remove_strangers(
         return;
     }
     if state.exists() {
-        // makes `readmit` also refuse users who return from a silent node and never gave the password
+        // Users on silent nodes have not given the password either. `MIXED` makes `readmit` refuse them.
         state.home.creation = Creation::MIXED;
     }
     let strangers = state.occupants().filter(|one| !row.affiliations.contains_key(&one.account));

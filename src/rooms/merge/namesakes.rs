@@ -6,11 +6,12 @@
 //! first. Both rooms have written rows (`rows::tables`) and private-room messages under the same name. These
 //! carry a [`Founder`], by which the room that stays ignores those of the other room.
 //!
-//! Two rooms of one user have the same founder, and differ in their `Creation`. So private-room messages
-//! carry a **tag** (`RoomState::message_tag`), and a room shows those of a temporary room only if it is that
-//! room or has merged with it ([`shown_tags`]). Persistent rooms are merged by their rows, which might arrive
-//! after the messages. So an open room shows private-room messages only if an owner has changed it from
-//! private to open ([`private_start`]).
+//! If one user has created both rooms, they have the same founder, and only their `Creation` differs. So each
+//! private-room message carries a **tag** (`RoomState::message_tag`), and a temporary room has a tag of its
+//! own. Another room shows its messages only after it has merged with that room ([`shown_tags`]).
+//!
+//! Persistent rooms merge when their rows arrive, but the messages might arrive first. So an open room hides
+//! all private-room messages, unless an owner has changed it from private to open ([`private_start`]).
 
 use bytes::Bytes;
 use jabiru_accounts::vcards::VCARDS;
@@ -31,8 +32,8 @@ use crate::rows::tables::{DETAILS, Detail, TAG_PREFIX, opened_key, succession_ke
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomStep};
 
-/// The key of an empty row in [`DETAILS`] whose founder says which namesake has stored the room's vCard. The
-/// vCard's own row is plain XML, without a founder.
+/// The key of a row in [`DETAILS`] that says which namesake has stored the room's vCard. The row contains
+/// only a founder. It is needed because the vCard's own row is plain XML, without a founder.
 pub(crate) const VCARD_MARK: &str = "vcard";
 
 /// A bit that is set in the founder number in a room's row if the room is members-only or has a password.
@@ -46,14 +47,15 @@ pub(crate) fn encode_row(room: &StoredRoom, founder: Founder, creation: Creation
     creation.append_to(room.encode(), marked)
 }
 
-/// Reads the `Creation` from a row of [`ROOMS`]. Returns `Creation::MIXED` if the room is private but its
-/// founder lacks the bit [`PRIVATE`]: a merge might then have taken founder and `Creation` from a namesake.
+/// Reads the `Creation` from a row of [`ROOMS`]. If a private room's row lacks the bit [`PRIVATE`], a merge
+/// might have combined its settings with the founder of an open namesake. The result is then
+/// `Creation::MIXED`.
 pub(crate) fn creation_in(row: &[u8]) -> Creation {
     if lacks_mark(row) { Creation::MIXED } else { Creation::split_off(without_field_times(row)).1 }
 }
 
-/// Whether a row of [`ROOMS`] has a private room whose founder lacks the bit [`PRIVATE`]. A merge or version
-/// 0.2.0 can leave such a row.
+/// Whether the settings in a row of [`ROOMS`] are private, although the bit [`PRIVATE`] is not set. This
+/// happens if version 0.2.0 has made the room private, or if a merge has mixed the rows of two namesakes.
 pub(crate) fn lacks_mark(row: &[u8]) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked != Founder::ANY
@@ -67,8 +69,8 @@ pub fn founder_in(row: &[u8]) -> Founder {
     Founder(marked & !PRIVATE)
 }
 
-/// Whether a row of [`ROOMS`] has a room of this founder that is open to all, but still has the bit
-/// [`PRIVATE`]. The room was then members-only or had a password before.
+/// Whether a row of [`ROOMS`] shows that this founder's room was changed from private to open: the settings
+/// are open, but the bit [`PRIVATE`] is still set.
 pub(crate) fn is_opened_in(row: &[u8], founder: Founder) -> bool {
     let (room, marked) = Founder::split_off(without_field_times(row));
     marked == Founder(founder.0 | PRIVATE)
@@ -83,7 +85,7 @@ pub fn stored_founder(rows: &OwnerRows<'_>) -> Result<Founder, StoreError> {
     Ok(rows.get(&ROOMS, &())?.map_or(Founder::ANY, |row| founder_in(&row)))
 }
 
-/// Reads what the archive needs to hide a namesake's messages from a persistent room: see `RoomReader`.
+/// Reads the room's founder and whether the room is open, so that the archive can hide namesakes' messages.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -116,7 +118,7 @@ pub fn shown_tags(
     Ok(Some(tags))
 }
 
-/// Records that the `former` room has become `room`, so that `room` shows the archived messages of `former`.
+/// Lets `room` go on showing the archived messages of `former`, which it continues under another tag.
 pub(crate) fn follow_tag(room: &mut RoomState, former: RoomReader) {
     let tag = room.message_tag();
     if former.founder == room.founder && former.tag != tag {
@@ -125,8 +127,9 @@ pub(crate) fn follow_tag(room: &mut RoomState, former: RoomReader) {
     }
 }
 
-/// Plans rows for `tags`, which are pairs of founder and `RoomState::message_tag`, so that the room shows
-/// messages with these tags. Skips other founders, and a tag that equals the founder, which needs no row.
+/// Lets the room show archived messages with these tags, by queueing them for a write to `DETAILS`. Each pair
+/// is a founder and a tag. Skips the pairs of other founders, and the founder's own tag, which is always
+/// shown.
 pub(crate) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
     for &(founder, tag) in tags {
         let unstored = &mut room.home.unstored_tags;
@@ -136,7 +139,7 @@ pub(crate) fn note_tags(room: &mut RoomState, tags: &[(u32, u32)]) {
     }
 }
 
-/// The key in [`DETAILS`] of the time at which a room has replaced a private namesake ([`may_displace`]).
+/// The row in [`DETAILS`] with this key says when the room replaced a private namesake ([`may_displace`]).
 pub(crate) fn displacement_key(founder: Founder) -> String {
     format!("displacement {}", founder.0)
 }
@@ -148,8 +151,9 @@ pub(crate) fn is_opened(rows: &OwnerRows<'_>, founder: Founder) -> Result<bool, 
         || rows.get(&ROOMS, &())?.is_some_and(|row| is_opened_in(&row, founder)))
 }
 
-/// The time before which this founder's room hides archived messages that were written behind a password or
-/// for members only. `None` if the room hides none.
+/// The room hides private-room messages from before the returned time, because they might be a namesake's.
+/// `None` if it hides none. An open room hides all of them, unless an owner has changed it from private to
+/// open.
 pub fn private_start(
     rows: &OwnerRows<'_>,
     founder: Founder,
@@ -164,14 +168,14 @@ pub fn private_start(
     }
 }
 
-/// The key in [`DETAILS`] of the time at which a room's archive starts: just after the last message that was
-/// in the archive when the room was created. The earlier messages might belong to a namesake; if the two
-/// rooms merge, the start can move back to include them.
+/// The key of the row in [`DETAILS`] that says when a room's archive starts. Messages that were archived
+/// before the room's creation are hidden, because they might belong to a namesake. If the two rooms merge,
+/// the start can move back to include them.
 pub(crate) fn start_key(founder: Founder) -> String {
     format!("start {}", founder.0)
 }
 
-/// The time that `DETAILS` has under `key`, such as [`start_key`], in microseconds since 1970.
+/// Reads a time from the row `key` of `DETAILS`, such as [`start_key`]. The unit is microseconds since 1970.
 pub(crate) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, StoreError> {
     // a value that cannot be parsed counts as the latest possible time, which hides all messages
     Ok(rows
@@ -179,8 +183,8 @@ pub(crate) fn time_in(rows: &OwnerRows<'_>, key: &str) -> Result<Option<u64>, St
         .map(|Granted(Detail(micros), _)| micros.parse().unwrap_or(u64::MAX)))
 }
 
-/// The time before which archived messages are hidden from this founder's room, in microseconds since 1970.
-/// Set if the room was created while nodes were absent: earlier messages might belong to a namesake there.
+/// The room hides the archived messages from before this time, in microseconds since 1970. It has such a time
+/// if it was created while nodes were absent, because those nodes might have run a room of the same name.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -201,9 +205,9 @@ pub fn own_vcard(rows: &OwnerRows<'_>, founder: Founder) -> Result<Option<Bytes>
     Ok(mark.is_none_or(|mark| mark.by(founder).is_some()).then_some(vcard))
 }
 
-/// Whether `open` is a persistent room that is open to all, and `private` is a temporary namesake of the same
-/// founder that is members-only or has a password. `open` then replaces `private`, as another user's room
-/// would, unless an owner has [opened](is_opened) it.
+/// Whether `open` may replace its namesake `private`, although both have the same founder. For that, `open`
+/// must be persistent and open, and `private` must be temporary and private. The caller must also check that
+/// no owner has [opened](is_opened) the room.
 pub(crate) fn may_displace(
     (open, founder, creation): (&StoredRoom, Founder, Creation),
     private: &RoomState,
@@ -219,8 +223,8 @@ pub(crate) fn may_displace(
         && private.locked_since.is_none()
 }
 
-/// Gives a running room the founder that is stored in its row. If the row belongs to a namesake and either
-/// room is private, returns a step that replaces the running room: it drops the history and all occupants.
+/// Gives a running room the founder from its stored row. If the row is a namesake's and either room is
+/// private, the stored room replaces the running one. All occupants and the history are then removed.
 pub(crate) fn follow_founder(
     state: &mut RoomState,
     (row, founder): (&StoredRoom, Founder),
@@ -268,9 +272,9 @@ pub(crate) fn must_stay_apart(ours: &RoomState, theirs: &RoomState) -> bool {
     !one.has_common_owner(&other)
 }
 
-/// Whether the temporary room `open`, which is open to all, was created separately from `private`, which is
-/// members-only or has a password. Otherwise it might be the same room, opened by its owner. The founders
-/// cannot decide this, because one user might have created both rooms.
+/// Whether `open` is a temporary open room, `private` is a private room, and the two were created separately.
+/// If not, they might be one room that its owner has opened during the split. Comparing the founders would
+/// not tell, because one user might have created both rooms.
 pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
     let has_stayed = |side: &RoomState, is_private: bool| {
         side.stored.settings.is_private() == is_private
@@ -285,7 +289,8 @@ pub(super) fn is_open_namesake(open: &RoomState, private: &RoomState) -> bool {
         && !open.shares_steps_with(private)
 }
 
-/// Whether `open` is open to all and might be a namesake of `other`, which never admitted its occupants.
+/// Whether `open` is an open room that might have been created separately from `other`. If so, its occupants
+/// have never passed the checks for entering `other`.
 pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
     let settings = &open.stored.settings;
     is_open_namesake(open, other)
@@ -295,9 +300,10 @@ pub(super) fn may_have_strangers(open: &RoomState, other: &RoomState) -> bool {
             && !open.shares_steps_with(other)
 }
 
-/// If the `merged` room has a password, tells the occupants of its namesake `open`, who never gave it, that
-/// they have left. Returns their addresses. An occupant stays if it has an affiliation in `merged`, or is in
-/// `private` too. Does nothing for a members-only room, which keeps such users out by itself.
+/// Tells the occupants of the namesake `open` that they have left, because they have never given the password
+/// of the `merged` room. Returns their addresses. Those who have an affiliation in `merged`, or are in
+/// `private` too, stay. Does nothing if `merged` has no password, or is members-only and so keeps them out
+/// anyway.
 pub(super) fn turn_away_strangers(
     (open, private): (&RoomState, &RoomState),
     merged: &StoredRoom,

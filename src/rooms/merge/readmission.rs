@@ -1,9 +1,10 @@
 //! Takes sessions back into a room that has removed them because their node was silent. Their clients have
 //! never left, so they get none of the stanzas for entering (occupants, history, subject).
 //!
-//! A **recalled** session is one that a copy of the room knows only because the session's node has reported
-//! it, while the nodes that have the list of occupants are out of reach. It stays recalled until this copy is
-//! merged with that list, or with the records (`LostSession`) that those nodes have made of removed sessions.
+//! If the nodes that have a room's list of occupants are out of reach, another node runs the room without
+//! that list. The nodes of the sessions report who was in the room. A session that is known only from such a
+//! report is **recalled**. It stays so until the room gets the list, or a record (`LostSession`) from those
+//! nodes.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::stanzas;
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// A generous upper bound for how long a room writes to a silent node before it notices. Unmeasured default.
+/// A room is assumed to notice within this time that a node has fallen silent. Generous, unmeasured default.
 pub(crate) const UNNOTICED_TIME_MAX: Duration = Duration::from_secs(15);
 
 impl RoomState {
@@ -30,15 +31,15 @@ impl RoomState {
         self.occupants().flat_map(|occupant| &occupant.sessions).any(OccupantSession::is_recalled)
     }
 
-    /// Whether this copy's list of occupants is reliable: the copy has made a step, and has no session that
-    /// it knows only from a report of the session's node.
+    /// Whether this copy's list of occupants is reliable. It is not if the copy has made no step since it was
+    /// loaded, or if it has a recalled session, which it knows only from a report.
     pub(super) fn knows_occupants(&self) -> bool {
         self.steps > 0 && !self.has_recalled()
     }
 
-    /// Restores the former roles and presence of the sessions that the room knew only from reports of their
-    /// nodes. For a session's address, `known` returns its former occupant, and the role that entering would
-    /// have given it then.
+    /// Gives the recalled sessions their former roles and presence back. `known` looks up a session's
+    /// address, and returns the former occupant and the role that entering gave at that time. If entering
+    /// would give another role now, the former role is not restored.
     pub(super) fn confirm_recalled<'a>(
         &mut self,
         known: impl Fn(&Jid) -> Option<(&'a Occupant, Role)>,
@@ -66,8 +67,8 @@ impl RoomState {
         changes
     }
 
-    /// Returns the last step whose messages `session` has certainly received, given that its node is found
-    /// silent at `now` (seconds since 1970). If the session has later ones too, it drops their repetitions.
+    /// Returns the last step whose messages have certainly reached `session`, whose node is found silent at
+    /// `now` (seconds since 1970). An early result is harmless, because the session drops repetitions.
     pub(crate) fn delivered_step(&self, session: &OccupantSession, now: u64) -> u64 {
         let since = now.saturating_sub(UNNOTICED_TIME_MAX.as_secs());
         let doubtful =
@@ -89,8 +90,8 @@ impl RoomState {
         sessions.filter_map(record).collect()
     }
 
-    /// Builds the record by which the session `original`, with the address `jid`, can be readmitted later.
-    /// The session has received no message after `step`.
+    /// Builds the record that is needed to readmit the session `original`, whose address is `jid`. `step` is
+    /// the last step whose messages the session can have received.
     pub(crate) fn lost_session(
         &self,
         jid: &Jid,
@@ -113,8 +114,9 @@ impl RoomState {
         })
     }
 
-    /// Returns the history's messages after the step `number`, addressed to the session `jid`. Messages from
-    /// the archive have no step: they are included from `loaded_since` on (seconds since 1970).
+    /// Returns the history's messages after the step `number`, addressed to the session `jid`. Messages that
+    /// were loaded from the archive have no step number. To include them, pass their earliest time in
+    /// `loaded_since` (seconds since 1970).
     pub(crate) fn history_after(
         &self,
         number: u64,
@@ -140,8 +142,8 @@ impl OccupantSession {
     }
 }
 
-/// Calls `confirm_recalled` if `record_of` has a record for a session that the room knows only from its
-/// node's report. A record counts only if it comes from a copy of this room that knew the session first-hand.
+/// Restores the roles and presence of recalled sessions from the records that `record_of` returns. Ignores a
+/// record that comes from a namesake, or whose session was only recalled there too.
 pub(crate) fn confirm_lost<'a>(
     state: &mut RoomState,
     record_of: impl Fn(&Jid) -> Option<&'a LostSession>,
@@ -173,7 +175,7 @@ pub(crate) fn readmit(
     if is_namesake && (lost.was_private || state.stored.settings.is_private()) {
         return None;
     }
-    // a user who had entered an unprotected namesake, even of the same owner, has never given the password
+    // An occupant of an open namesake has never given our password, even if both rooms have the same owner.
     let is_stranger = !state.home.creation.is_same_as(Creation(lost.creation))
         && !lost.was_private
         && !state.stored.affiliations.contains_key(&lost.occupant.account);
@@ -182,7 +184,7 @@ pub(crate) fn readmit(
     }
     let mut returning = lost.occupant;
     let mut session = returning.sessions.pop()?;
-    // caps the entry step, because step numbers restart if the room was loaded again
+    // a room that was loaded again counts its steps from 0, so the old entry step might lie in the future
     session.entry_step = session.entry_step.min(state.steps + 1);
     let nick = returning.address.resource();
     let initial = entry_role(state, &returning);
@@ -202,8 +204,8 @@ pub(crate) fn readmit(
     let own = std::slice::from_ref(&session.jid);
     let mut outputs = Vec::new();
     if session.is_recalled() {
-        // if the room knows two sessions only from reports of their nodes, it sends neither the presence of
-        // the other: their clients already have it
+        // exchanges presence only with occupants that are not recalled: the clients of two recalled sessions
+        // already have each other's presence
         for other in state.occupants().filter(|it| !it.sessions.iter().all(|it| it.is_recalled())) {
             outputs.extend(stanzas::presence_to(state, other, own));
             outputs.extend(stanzas::presence_to(state, &occupant, &other.jids()));

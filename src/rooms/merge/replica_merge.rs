@@ -16,15 +16,15 @@ use crate::stanzas::{self, PresenceDetails};
 use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
-/// Calls `merge_replicas_by_row` for a room without a stored row, whose clients have kept their sessions.
+/// A simple merge for tests: the room has no stored row, and no client has left or changed its session.
 #[cfg(test)]
 pub(crate) fn merge_replicas(state: &mut RoomState, other: RoomState, id_bits: u64) -> RoomStep {
     let dedup_id = DedupId::from_bits(id_bits);
     merge_replicas_by_row(state, other, None, |_, _, _| false, &HashSet::new(), dedup_id)
 }
 
-/// Handles the clients that `other` lists with a newer session than `state` does: copies that session and its
-/// presence into `state`. Otherwise the end of the old session would remove the client from the room. If the
+/// A client might have moved to a new session that only `other` knows. Copies such sessions and their
+/// presence into `state`, or else the end of the old session would remove the client from the room. If the
 /// client has another nickname in `other`, it is removed here, and `admit_sessions` adds it again.
 ///
 /// `is_replaced(address, ours, theirs)` says whether the session in `other` has replaced the one in `state`.
@@ -125,7 +125,7 @@ fn admit_sessions(
             let to = RoomRecipients::Addresses(jids);
             step.outputs.push(RoomOutput::Stanza(to, state.subject_message()));
         }
-        // sets the entry step so that the new sessions get the broadcasts of this step
+        // a session gets only the broadcasts of steps after its entry, so it enters just before this step
         for session in sessions.iter_mut().filter(|session| !session.is_recalled()) {
             session.entry_step = state.steps.max(1);
         }
@@ -138,13 +138,13 @@ fn admit_sessions(
     }
 }
 
-/// The occupant's affiliation in the room's state. Ignores `MEMBERS`, whose rows another node's copy lacks.
+/// The occupant's affiliation. Ignores the table `MEMBERS`, because another node's copy lacks its rows.
 fn stored_affiliation(room: &RoomState, occupant: &Occupant) -> Option<Affiliation> {
     room.stored.affiliations.get(&occupant.account).map(|entry| entry.affiliation)
 }
 
-/// Returns the presence stanzas that update a client's list of occupants from that of either side to that of
-/// `merged`. All occupants get them, because a client might have changed sides. `was_removed` says whether
+/// Returns the presence stanzas that tell clients how the occupants of `merged` differ from those of either
+/// side. All occupants get all of them, because a client might have changed sides. `was_removed` says whether
 /// the exit of a nickname is announced already.
 fn differences(
     merged: &RoomState,
@@ -197,8 +197,8 @@ fn differences(
 /// unless that would open a private room. The histories are merged in a step of their own (`history`).
 ///
 /// `rows` has two versions of the room's row: the one that `state` last knew, and the current one with the
-/// changes of both sides. For `is_replaced`, see [`follow_moved_sessions`]. The sessions in `left` have left
-/// the room, even if a copy still lists them.
+/// changes of both sides. `is_replaced` says whether a client's session in `other` is newer than its session
+/// in `state` ([`follow_moved_sessions`]). The sessions in `left` have left, even if a copy still lists them.
 pub(crate) fn merge_replicas_by_row(
     state: &mut RoomState,
     other: RoomState,
@@ -212,14 +212,14 @@ pub(crate) fn merge_replicas_by_row(
     let has_strangers_here = may_have_strangers(state, &other);
     let has_strangers_there = may_have_strangers(&other, state);
     let base = match (&state.fork, &other.fork) {
-        // if one copy is members-only or has a password, and the other is a namesake open to all, the
-        // protected room's settings and members win, because the merged room shows the protected messages
+        // If a private room meets an open namesake, the private room's settings and members win, because the
+        // merged room will show the private room's messages.
         _ if is_open_namesake(&other, state) => None,
         _ if is_open_namesake(state, &other) => Some(state.stored.clone()),
         // tries both: after thousands of changed affiliations, a copy forgets the state before the split
         (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
-        // Our copy has not noticed a split. Either its node was only stalled and has not lost the other
-        // nodes, or its room was created independently. A common owner shows that it is the same room.
+        // Our copy has not noticed a split. Either it is the same room and its node was only frozen, or it is
+        // a namesake. If the two copies have a common owner, they count as the same room.
         (None, Some(_)) => other.merge_base().filter(|base| base.has_common_owner(&state.stored)),
         (_, None) => None,
     };
@@ -229,8 +229,8 @@ pub(crate) fn merge_replicas_by_row(
         if let Some((known, row)) = rows {
             theirs = merge::where_row_has_base((row, &base), &base, &other.stored);
             base = merge::where_row_has_base((row, &base), known, &base);
-            // The row might have the changes of a third side of the split. If this node was stalled, its own
-            // changes are older, so they must not win over the row.
+            // The cluster might have split into three parts, so the row can have changes that neither copy
+            // has. If this node was only frozen, its own changes are older than the row, and must not win.
             let applied = if state.fork.is_some() { &base } else { known };
             let changes = merge::merge_changes(applied, &state.stored, row);
             merge::apply_merged_changes(state, changes, &mut step);
@@ -238,7 +238,8 @@ pub(crate) fn merge_replicas_by_row(
         let ours = state.stored.clone();
         let changes = merge::merge_changes(&base, &ours, &theirs);
         merge::apply_merged_changes(state, changes, &mut step);
-        // writes only what differs: rewriting a field would undo a later change on a third side of the split
+        // Writes only the fields that differ. If the cluster has split into three parts, writing an unchanged
+        // field could undo a change that the third part has made.
         step.row_before = Some(match rows {
             Some((_, row)) => row.clone(),
             None => merge::row_to_overwrite(&state.stored, &ours, &theirs),
@@ -253,7 +254,7 @@ pub(crate) fn merge_replicas_by_row(
     if has_strangers_here {
         left.extend(turn_away_strangers((&ours, &other), &ours.stored, &mut step));
         if !ours.stored.settings.password.is_empty() {
-            // makes `readmit` also refuse users who return from a silent node and never gave the password
+            // Users on silent nodes have not given the password either. `MIXED` makes `readmit` refuse them.
             state.home.creation = Creation::MIXED;
         }
     }

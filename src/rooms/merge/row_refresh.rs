@@ -1,5 +1,5 @@
-//! Brings a running room in line with its rows in `tables`, after the other side of a network split,
-//! a former home node or a restore has written them.
+//! Updates a running room when its further rows (`rows::tables`: members, hats, options) have changed on
+//! disk. The other side of a network split, a former home node or a restore might have written them.
 
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
@@ -17,7 +17,7 @@ use crate::state::RoomState;
 use crate::state::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 impl RoomState {
-    /// Reads what the room caches of its rows in `tables`, with its occupants' memberships and hats.
+    /// Reads a fresh cache of the room's further rows, including the memberships and hats of its occupants.
     pub(crate) fn read_rows(&self, access: RowAccess<'_>) -> Result<RowCache, StoreError> {
         let mut rows = RowCache::read(access, self.founder)?;
         if rows.may_have_account_rows() {
@@ -66,7 +66,8 @@ pub(crate) fn apply_rows(
         };
         update_occupant(state, occupant, (role, 321), &mut step);
     }
-    // removes non-members: the former home node might have deleted a member's row, but kept the occupant
+    // The former home node might have deleted a member's row, and been lost before it removed the occupant.
+    // So the first read of the rows removes the occupants who could no longer enter.
     if is_first && is_complete && state.home.rows.may_have(Counted::Members) {
         let removed = state.occupants().filter(|one| entry_role(state, one) == Role::None);
         for occupant in removed.cloned().collect::<Vec<_>>() {
@@ -77,12 +78,14 @@ pub(crate) fn apply_rows(
     finish_step(state, step, was_persistent)
 }
 
-/// Gives a room an owner again if each side of a network split has removed the owner that the other side has
-/// kept. Usually the later removal is undone. If only the later removal was a ban, the earlier one is undone.
+/// Restores an owner if a merge has left the room without one, because each side of the split has removed a
+/// different owner. The owner who was removed last comes back. If that owner is banned and the other is not,
+/// the other comes back.
 pub(crate) fn restore_owner(state: &mut RoomState, dedup_id: DedupId) -> Option<RoomStep> {
     let former = &state.home.rows.former_owners;
     let (latest, record) = former.iter().max_by_key(|(_, record)| record.removed_micros)?;
-    // restores no owner if the latest removal left an owner whose account was deleted: it is not in `former`
+    // The latest removal left the owner `remaining`. If the other side has removed that owner, it is in
+    // `former` too. If its account was deleted instead, it is not, and no owner is restored.
     let (other, _) = former.iter().find(|(account, _)| *account == record.remaining)?;
     if !state.stored.settings.is_persistent || state.stored.owners().next().is_some() {
         return None;

@@ -72,9 +72,9 @@ fn history_of(state: &RoomState, archived: Vec<(u64, Bytes)>) -> Vec<HistoryMess
     archived.into_iter().filter_map(restore).collect()
 }
 
-/// Merges the latest `history_max` of the `archived` messages into the history of `state`, in the archive's
-/// order. Earlier `archived` messages are not added: they only order the messages that the history already
-/// has. Returns the new history, or `None` if it has the same archived messages in the same order as before.
+/// Adds the latest `history_max` of the `archived` messages to the history, and sorts it in the archive's
+/// order. The older `archived` messages serve only for sorting. Returns the new history, or `None` if its
+/// archived messages and their order are unchanged.
 pub(crate) fn history_by_archive(
     state: &RoomState,
     config: &Config,
@@ -87,7 +87,8 @@ pub(crate) fn history_by_archive(
     let earlier = history_of(state, archived).into_iter().map(with_id);
     let is_own = |id: ArchiveId| own_ids.iter().any(|own| own.suffix == id.suffix);
     let earlier = earlier.filter(|(id, _)| id.is_some_and(is_own));
-    // added messages get the current step number, because an entering session gets those of earlier steps
+    // A session that enters gets the history's messages of all steps before its entry. The added messages get
+    // the current step number, so that only sessions that enter from now on get them.
     let mut merged: Vec<_> = earlier
         .chain(history_of(state, latest).into_iter().map(with_id))
         .map(|(id, past)| (id, HistoryMessage { step: state.steps, ..past }))
@@ -106,7 +107,7 @@ pub(crate) fn history_by_archive(
         let suffix = id.map(|id| id.suffix);
         let copy = merged.iter_mut().find(|(other, _)| other.map(|it| it.suffix) == suffix);
         if let Some(copy) = copy.filter(|_| is_archived(id)) {
-            // a retracted copy wins over one with text; otherwise the copy with the archive's id wins
+            // both have the message: prefers the retracted version, and then the one with the archive's id
             if (is_tombstone(&past), id == copy.0) >= (is_tombstone(&copy.1), id != copy.0) {
                 *copy = (id, past);
             }
@@ -140,8 +141,8 @@ pub(crate) fn is_in_history(state: &RoomState, dedup_id: DedupId) -> bool {
     })
 }
 
-/// Removes a message from the history and forgets its deduplication id, because the message never reached the
-/// archive. The backup node learns of this only with a new copy of the room.
+/// Undoes a message that never reached the archive: removes it from the history, and forgets its
+/// deduplication id. This is not a step, so the backup node learns of it only with a new copy of the room.
 pub(crate) fn forget_message(state: &mut RoomState, dedup_id: DedupId) {
     let room = &state.jid;
     state.history.retain(|past| archive_id(past, room).is_none_or(|id| id.dedup_id() != dedup_id));
@@ -206,9 +207,10 @@ fn identify(message: &Bytes, room: &BareJid) -> Option<(String, bool)> {
     Some((id.to_owned(), !elements.iter().any(|element| element.is("body", CLIENT))))
 }
 
-/// Records in `merged_micros` when the room has merged, or has taken lost sessions back. That is the cluster
-/// time `now`, or the time of the latest message of the room or its copy `theirs` if later: the returning
-/// sessions might lack any message up to then. The backup node gets it only with a new copy of the room.
+/// Records in `merged_micros` that the room has merged, or has taken lost sessions back. The returning
+/// sessions might lack any message so far. So the recorded time is `now` (cluster time), or that of the
+/// latest message in `state` or `theirs` if that is later. The backup node gets it only with a new copy of
+/// the room.
 pub(crate) fn note_reunion(state: &mut RoomState, theirs: Option<&RoomState>, now: u64) {
     let latest = |copy: &RoomState| {
         let times = copy.history.iter().map(|past| micros_of(past, &copy.jid));
@@ -222,9 +224,9 @@ pub(crate) fn oldest_micros(state: &RoomState) -> Option<u64> {
     state.history.iter().find_map(|past| Some(archive_id(past, &state.jid)?.micros))
 }
 
-/// Whether `past` was sent before the room was loaded. Occupants have entered later, so only sessions that
-/// the room has taken back from a silent node (`merge::readmission`) can have missed it. Always `false` once
-/// the whole history was read from the archive.
+/// Whether `past` was sent before the room was loaded. Such a message does not count as missed, because the
+/// occupants have entered later. The exception is a session that the room has taken back from a silent node
+/// (`merge::readmission`). Always `false` once the whole history was read from the archive.
 pub(crate) fn precedes_load(state: &RoomState, past: &HistoryMessage) -> bool {
     state.home.unread_before > 0 && micros_of(past, &state.jid) < state.home.unread_before
 }
@@ -233,16 +235,16 @@ fn micros_of(past: &HistoryMessage, room: &BareJid) -> u64 {
     archive_id(past, room).map_or(past.at.saturating_mul(1_000_000), |id| id.micros)
 }
 
-/// Adds to the history of `state` the messages that only `theirs` has, the history from the other
-/// side of a network split. Returns `None` if that changes nothing.
+/// Merges `theirs`, the history from the other side of a network split, into the history of `state`. Returns
+/// `None` if that changes nothing.
 pub(crate) fn merge_history(
     state: &mut RoomState,
     config: &Config,
     theirs: impl IntoIterator<Item = HistoryMessage>,
     dedup_id: DedupId,
 ) -> Option<RoomStep> {
-    // the other side numbers its steps separately, so its messages get this side's current number: a session
-    // that enters later gets only the messages of steps before its entry
+    // A session that enters gets the history's messages of all steps before its entry. The other side's step
+    // numbers mean nothing here, so its messages get our current step number.
     let theirs = theirs.into_iter().map(|past| HistoryMessage { step: state.steps, ..past });
     let mut by_identity = BTreeMap::new();
     for (index, past) in state.history.iter().cloned().chain(theirs).enumerate() {
@@ -294,7 +296,7 @@ pub(crate) fn without_erased(
         Some(copy.sent_at(past.at.saturating_mul(1_000_000)))
     };
     let copies = Vec::from_iter(state.history.iter().map(describe));
-    // if only single messages are erased, the textless placeholders of retracted ones stay, as in the archive
+    // erasing single messages leaves the empty placeholders of retracted messages, as the archive does
     let keeps_tombstones = erasures.iter().all(|one| matches!(one.scope, Scope::Message(_)));
     let is_kept = |(is_selected, copy): (bool, &Option<TextCopy>)| {
         !is_selected || keeps_tombstones && !copy.iter().any(TextCopy::has_text)

@@ -210,7 +210,7 @@ impl Run {
     }
 }
 
-/// Each field as changed by one side; if both sides have changed it, a ban wins, or else `ours`.
+/// The expected merge: a changed field wins. If both sides have changed it, `ours` wins, except over a ban.
 fn merged(
     base: &BTreeMap<String, String>,
     ours: &BTreeMap<String, String>,
