@@ -119,7 +119,6 @@ impl OperatorStanzas {
         });
     }
 
-    /// Registers the handler with which other nodes report that they have refused an operator's message.
     pub(super) fn serve(self: &Arc<Self>) {
         self.router.modules.cluster.serve_now(REFUSAL, self, |this, report| {
             if let Some((id, reason)) = report.split_once(' ')

@@ -121,7 +121,6 @@ impl OrderedRouting {
         self.pairs.is_free(pair)
     }
 
-    /// The pair of a stanza's sender and recipient.
     pub(super) fn pair_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))
     }
@@ -131,7 +130,8 @@ impl OrderedRouting {
         self.pairs.begin(self.own_requests_of(stanza), Way::AccountQueues).ok()
     }
 
-    /// Returns the key that keeps the requests of the sender of `stanza` to its own account in order.
+    /// A client's requests to its own account are ordered under a special pair, which has an empty recipient.
+    /// Returns that pair for the sender of `stanza`.
     pub(super) fn own_requests_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), "")
     }

@@ -34,8 +34,8 @@ struct AccountWait {
     /// For each waiting stanza, the closure that routes it on. The mutex only makes the closures `Sync`.
     steps: Mutex<Vec<NextStep>>,
     bytes: usize,
-    /// The thread that is routing the stanzas whose wait is over. `awaited` lets this thread's stanzas pass,
-    /// because they would otherwise queue again.
+    /// The thread that runs `steps` after the wait. `awaited` lets the stanzas of this thread pass, or else
+    /// they would join the queue again.
     running: Option<ThreadId>,
 }
 
@@ -63,7 +63,6 @@ impl OwnerLoading {
         })
     }
 
-    /// The number of accounts for which stanzas wait.
     pub(crate) fn count(&self) -> usize {
         self.accounts.len()
     }

@@ -135,7 +135,7 @@ impl<T> PairOrder<T> {
         self.ways.begin(&pair, way)
     }
 
-    /// Registers a stanza that must wait even if no earlier stanza between its addresses takes another way.
+    /// Like `begin`, but always makes the stanza wait. The caller passes the result to `enqueue`.
     pub(crate) fn begin_waiting(&self, pair: Pair, way: Way) -> PairWaiter {
         self.ways.waiter(&pair, way)
     }
@@ -182,9 +182,10 @@ impl<T> PairOrder<T> {
     /// Passes the waiting stanzas of a pair to `send`, each when it cannot overtake an earlier one,
     /// and returns when none is left.
     ///
-    /// A subscription stanza cannot follow earlier stanzas through the recipient's home node, because it goes
-    /// to its sender's home node first. It waits for `reach_home_node` instead, which must return when the
-    /// recipient's home node has all that this node has sent to it.
+    /// Earlier stanzas may still be on their way through the recipient's home node. A subscription stanza
+    /// cannot follow them, because it goes to its sender's home node first. So it waits for
+    /// `reach_home_node`, which must return when the recipient's home node has received all that this node
+    /// has sent to it.
     pub(crate) async fn drain<F: Future<Output = ()>>(
         &self,
         pair: Pair,
@@ -202,7 +203,6 @@ impl<T> PairOrder<T> {
         }
     }
 
-    /// Number of pairs with waiting stanzas.
     pub(crate) fn waiting_count(&self) -> usize {
         self.queues.len()
     }

@@ -54,7 +54,7 @@ pub struct Preview {
     pub archive_id: Option<Box<str>>,
     /// The id of the call.
     pub call_id: Option<Box<str>>,
-    /// Whether the message only exchanges keys. It then wakes no device, but a push service is told.
+    /// Whether the message only exchanges keys. This server then wakes no device, but tells push services.
     pub is_key_exchange: bool,
 }
 
@@ -166,7 +166,7 @@ impl Preview {
         Self { id, reason, from: Some(other.bare().into()), call_id, ..Self::default() }
     }
 
-    /// The preview of a message with these children. Its archive id is the `<stanza-id/>` by `archive`.
+    /// Builds a message's preview from its child elements. The archive id is the `<stanza-id/>` by `archive`.
     fn of_content(
         from: Jid,
         id: Option<&str>,
@@ -198,7 +198,7 @@ impl Preview {
     }
 }
 
-/// Computes `Preview::id`. `name` is the message's id; without one, equal messages get different, random ids.
+/// Computes `Preview::id`. `name` is the message's id. If the message has none, the result is random.
 fn preview_id(sender: &str, reason: WakeReason, name: Option<&str>, text: &str) -> u64 {
     name.map_or_else(rand::random, |name| {
         stable_hash(format!("{sender}\0{}\0{name}\0{text}", reason as u8).as_bytes())

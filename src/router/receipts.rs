@@ -1,6 +1,6 @@
-//! Tells the node that has sent an envelope that its message is refused, is not stored yet, or has reached
-//! the backup nodes of the recipient's sessions. The envelope's acknowledgement cannot carry that
-//! information, so a receipt is sent before the acknowledgement.
+//! A receipt tells an envelope's sending node what has become of the message: it is refused, is not stored
+//! yet, or has reached the backup nodes of the recipient's sessions. The envelope's acknowledgement cannot
+//! carry that information, so the receipt is sent before it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const ENDED_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration:
 enum Receipt {
     /// The message is refused. If `answer` is set, the called node must send this error stanza.
     Refused { envelope: u64, refusal: Refusal, answer: Option<Bytes> },
-    /// The envelope will be acknowledged although its message still waits for the store.
+    /// The message still waits for the store, but its envelope will be acknowledged. `Ended` follows later.
     Kept { envelope: u64, ticket: u64 },
     /// The message that `Kept` has reported with this ticket is now stored, or refused.
     Ended { ticket: u64, refusal: Option<Refusal> },
@@ -73,8 +73,8 @@ impl Refusal {
 pub struct Receipts {
     router: RouterRef,
     modules: Arc<Modules>,
-    /// The messages whose envelopes other nodes have acknowledged before storing them, by the ticket in
-    /// `Receipt::Kept`. The queues of those nodes bound the size of this map.
+    /// Messages that another node has acknowledged but not stored yet, by the ticket in `Receipt::Kept`. The
+    /// queues of the other nodes bound the size of this map.
     kept: DashMap<u64, oneshot::Sender<Option<Refusal>>>,
 }
 
@@ -154,9 +154,9 @@ impl Receipts {
 
     /// Returns the token to use for a message that might wait long for the store. Usually that is `token`.
     ///
-    /// Too many unacknowledged envelopes would hold up all others between two nodes. So above a limit, this
-    /// node acknowledges the envelope early. The sending node then holds back the acknowledgement to the
-    /// client until this node reports the end of the wait.
+    /// Too many unacknowledged envelopes would hold up all traffic between two nodes. So above a limit, this
+    /// node acknowledges the envelope before the message is stored. The sending node still lets its client
+    /// wait, until this node sends `Receipt::Ended`.
     pub(crate) fn for_long_wait(&self, token: DeliveryToken) -> DeliveryToken {
         let open = envelope_of(&token).filter(|_| self.router.offline.has_too_many_pending_acks());
         let Some((node, envelope)) = open else { return token };

@@ -1,10 +1,11 @@
 //! Gives a request an identity, so that a repetition is recognised. A client might send a request again after
 //! the loss of its node, and a node might send it again after the loss of a home node.
 //!
-//! A repeated request of type `set` reaches a session or a component only once, and changes a room only once.
-//! If it creates an item, an instant node or an invitation, each repetition chooses the same name. A repeated
-//! creation of a pubsub node gets no conflict, and a repeated removal or ad-hoc command succeeds. Repeating
-//! presence or any other change sets the same state again, which matters only if it has changed in between.
+//! When a request is repeated:
+//! - A request of type `set` reaches a session or a component only once, and changes a room only once.
+//! - A new item, instant node or invitation gets the same name as the first time.
+//! - Creating a pubsub node gives no conflict, and a removal or an ad-hoc command succeeds.
+//! - Presence and other changes set the same state again, which overwrites any change made in between.
 
 use jabiru_accounts::handled_requests::{ChangeId, RequestId, of_session};
 use jabiru_cluster::support::hash::stable_hash;
@@ -41,8 +42,8 @@ pub(crate) fn dedup_id(session: &BoundSession, stanza: &Stanza) -> Option<DedupI
     is_set.then(counted).flatten()
 }
 
-/// The deduplication id of a stanza that the roster change `change` causes. `None` unless it is a
-/// subscription stanza for an account of this server.
+/// The roster change `change` has caused `stanza`. Returns a deduplication id for it, if it is a subscription
+/// stanza for an account of this server.
 pub(crate) fn id_of_effect(
     modules: &Modules,
     change: ChangeId,
@@ -82,12 +83,12 @@ pub fn seed(dedup_id: Option<DedupId>) -> u128 {
     half(bits) << u64::BITS | half(!bits)
 }
 
-/// The [`seed`] of the request that this job of an account queue handles.
+/// The [`seed`] of the current request (see `scope`).
 pub fn current_seed() -> u128 {
     seed(CURRENT.try_with(|request| request.dedup_id).unwrap_or(None))
 }
 
-/// The id of the request that the calling job of an account queue handles, or the default id if it has none.
+/// The id of the current request (see `scope`). Outside a request's handler, this is the default id.
 pub(crate) fn current_id() -> RequestId {
     let id = |request: &RequestIdentity| RequestId {
         dedup_id: EncodedId::new(request.dedup_id).0,
@@ -96,13 +97,13 @@ pub(crate) fn current_id() -> RequestId {
     CURRENT.try_with(id).unwrap_or_default()
 }
 
-/// Whether a lost node may have carried out the request that this job of an account queue handles.
+/// Whether the current request is a repetition, which a lost node may have carried out already.
 pub fn is_repeated() -> bool {
     CURRENT.try_with(|request| request.is_repeated).unwrap_or(false)
 }
 
-/// Whether another node has forwarded the request that the calling job handles. That node repeats a request
-/// that changes published data, if this node is lost before the events about the change are safe.
+/// Whether another node has forwarded the current request. If the request changes published data, and this
+/// node is lost before the resulting events are safe, the other node repeats the request.
 pub fn is_forwarded() -> bool {
     CURRENT.try_with(|request| request.is_forwarded).unwrap_or(false)
 }

@@ -59,15 +59,15 @@ use crate::{RouterRef, session_ref};
 /// because the server aims to acknowledge each message to its sender within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
-/// Asks the node of a successor to answer when the domain services, such as rooms, know the successor. If the
-/// stream has moved without its client, the answer also waits for the successor's copy.
+/// Waits until the domain services, such as rooms, know a successor on the called node. If the stream has
+/// moved without its client, the call also waits until the successor's backup node has a copy.
 const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
     Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Asks a node to answer once it has stopped sending to a predecessor. That is so when it knows the successor
-/// (given with its account), and has queued every stanza that it had planned before then.
+/// Waits until the called node sends no more to a predecessor. The node answers when it has seen the given
+/// account's successor, and has queued all stanzas that it had planned until then.
 const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
     Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(WAIT_TIME_MAX)
@@ -79,9 +79,9 @@ const AWAIT_COPY: Service<SessionNumber, ()> =
         .deadline(WAIT_TIME_MAX)
         .repeatable();
 
-/// Tells a successor's node that the predecessor lacks stanzas, because the given node was lost while handing
-/// the stream over to the predecessor. The duration is the time since that handover began. The answer says
-/// whether the successor waits for the missing stanzas.
+/// A stream has moved from node A to B, and then to C. If A was lost before B had all its stanzas, B tells C
+/// of the gap. The request has C's session, node A, and the time since A's handover began. C answers whether
+/// its session waits for the missing stanzas.
 const GAP: Service<(SessionNumber, NodeId, Duration), bool> =
     Service::new(134, "handover with a gap", Codec::POSTCARD, Codec::POSTCARD);
 
@@ -116,8 +116,8 @@ struct FormerSession {
     from_predecessor: LateStanzas,
     /// Stanzas that have arrived since this session ended, except those that belong in `from_predecessor`.
     late: LateStanzas,
-    /// Whether all nodes send to the successor. This session then gets no more presence broadcasts: the
-    /// successor would get a forwarded one twice, and perhaps after a later one.
+    /// Whether all nodes send to the successor. Presence broadcasts then skip this session. If it still
+    /// forwarded them, the successor would get them twice, and perhaps out of order.
     is_bypassed: bool,
 }
 
@@ -125,8 +125,8 @@ struct FormerSession {
 /// all earlier stanzas. The queue then becomes `None`, and new stanzas are forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Adds a stanza that arrives during a handover to the predecessor's copy, unless the sending node still
-/// keeps it. A node that sends one envelope to many sessions, as for a room, relies on their copies instead.
+/// Protects a stanza that arrives during a handover, by adding it to the predecessor's copy. That is not
+/// needed if the sending node keeps the stanza. An envelope for many sessions, as from a room, is not kept.
 fn add_to_copy(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>, part: QueuePart) {
     if !item.token.needs_ack()
         && let Some(mirror) = session.mirror()
@@ -159,14 +159,14 @@ pub const SETTLE_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 /// ending thousands of sessions would add to the load, and each wait for a node has its own limit anyway.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// To be called when a session will get [later stanzas](InheritedPart::BehindGap) before earlier ones that
-/// are still missing (the gap). The session holds back both, as during a round of catching up, and puts them
-/// in order when the hold ends.
+/// Call this if a session lacks some stanzas (the gap), and will get [later ones](InheritedPart::BehindGap)
+/// first. The session then holds all of them back, as during a round of catching up, and sorts them when the
+/// hold ends.
 pub fn hold_behind_gap(session: &Arc<BoundSession>) {
     if session.stream.awaited_round().is_none() {
         let now = Instant::now();
         session.holds().hold_for_round(now);
-        // an adopted session need not wait for the merge, in which another session takes over its queue
+        // an adopted session does not wait for a merge, because the merge gives its queue to another session
         let is_adopted = session.stream.is_being_adopted();
         let held = Arc::clone(session);
         spawn(async move {
@@ -233,13 +233,12 @@ impl Resumption {
         });
     }
 
-    /// Number of handovers that have more to send to a successor.
     pub(crate) fn unfinished_count(&self) -> usize {
         self.unfinished.borrow().len()
     }
 
-    /// For a `session` that is ending, returns the session on a silent node that might still serve its
-    /// client: the successor, or a session adopted from the copy. The latter is returned with the number 0.
+    /// `session` is ending, but its client might continue at a silent node. Returns the session there: the
+    /// successor, or else the session that the backup node might have adopted, given with the number 0.
     pub fn silent_successor(&self, session: &BoundSession) -> Option<SessionRef> {
         let successor = self.unfinished.borrow().get(&session.number).copied();
         let to = successor.or_else(|| {
@@ -266,8 +265,8 @@ impl Resumption {
     /// holds the stanzas that the client has not acknowledged. The successor receives `items` first, followed
     /// by the messages that are still queued in `session`.
     ///
-    /// `prepare` can drop stanzas from two lists: those that are sent now, and those that wait for the
-    /// session's own predecessor. The caller must go on with [`Self::finish_former_session`].
+    /// `prepare` gets two lists, and may remove stanzas from them. The first is sent now. The second waits
+    /// for the stanzas of this session's own predecessor. Call [`Self::finish_former_session`] next.
     pub fn begin_handover(
         &self,
         session: &Arc<BoundSession>,
@@ -276,8 +275,8 @@ impl Resumption {
         prepare: impl FnOnce([&mut Vec<OutboxItem<DeliveryToken>>; 2]),
     ) {
         self.unfinished.send_modify(|all| _ = all.insert(session.number, to));
-        // Checked before `take_split`: if all stanzas of this session's own predecessor have arrived by now,
-        // nothing else has to go ahead of the messages in `waiting`, and they can be sent at once.
+        // `waiting` must follow the stanzas of this session's own predecessor. If these have all arrived, it
+        // can be sent at once. The check comes first, so that `take_split` misses none of them.
         let has_all = !session.stream.awaits_predecessor();
         let [first, mut waiting] = session.take_split();
         // marks the client as active, so that no further stanza is buffered for it (CSI) and left behind
@@ -293,8 +292,8 @@ impl Resumption {
         if let Some(mirror) = session.mirror() {
             mirror.add_dedup_ids(items.iter_mut().chain(&mut waiting));
         }
-        // if a stanza is returned to this session before it has ended, the session must not treat
-        // it as a duplicate
+        // A forwarded stanza can come back to this session while it still exists. The session forgets the
+        // ids, so that it does not drop such a stanza as a duplicate.
         let all = items.iter().chain(&waiting);
         session.dedup_window().remove_all(all.filter_map(|item| item.token.dedup_id()));
         let former = FormerSession {
@@ -326,8 +325,8 @@ impl Resumption {
         self.former_sessions.get(&number).map(|former| former.successor)
     }
 
-    /// The account's sessions on this node, the latest of each full JID. Includes replaced sessions to which
-    /// other nodes may still send presence broadcasts.
+    /// Returns the account's sessions on this node; if several have the same full JID, only the latest. A
+    /// replaced session is included for as long as other nodes may send it presence broadcasts.
     pub fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
         let table = &self.modules.cluster.tables().sessions;
         let mut numbers = table.numbers_of(self.router.me(), account);
@@ -361,8 +360,8 @@ impl Resumption {
         number: SessionNumber,
         item: OutboxItem<DeliveryToken>,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        // If a message should wake the client, this node tells the extensions. The successor cannot do that,
-        // because it also gets forwarded messages that were reported already.
+        // This node reports a new message to the extensions, so that they wake a sleeping client. The
+        // successor cannot do that, because it cannot tell new messages from already reported ones.
         let sleeps_on = |former: &BoundSession| {
             let successor = self.modules.sessions.successor_of(former);
             successor.is_some_and(|row| row.flags & DISCONNECTED != 0)
@@ -401,7 +400,7 @@ impl Resumption {
                 None => (Arc::clone(session), *successor),
             }
         };
-        // the client has no session left; if forwarded, the stanza would be routed back to this session
+        // the successor has ended too: its node would only route the stanza back to this session
         if self.modules.sessions.successor_of(&session).is_none() {
             return Err(item);
         }
@@ -436,8 +435,8 @@ impl Resumption {
 
     fn send_to_successor(&self, items: Vec<OutboxItem<DeliveryToken>>, to: SessionRef) {
         for OutboxItem { bytes, token, .. } in items {
-            // The fetch of offline messages that has queued this message must not keep waiting for it to be
-            // written: that would hold up the fetches of later sessions on this node.
+            // A fetch from the mailbox waits until its messages are written, and this node will never write
+            // this one. So it counts as written, or the fetch would hold up later fetches on this node.
             token.note_written();
             let dedup_id = token.dedup_id();
             if to.owner == self.router.me() {
@@ -491,9 +490,9 @@ impl Resumption {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let mut dedup_id = token.dedup_id();
         if let Some(id) = content_id(&stanza) {
-            // Only an IQ or subscription stanza from a lost node's copy has a deduplication id made from its
-            // content. It might have been forwarded before, so it is kept only if the session is receiving
-            // the stanzas that a broken handover had left out, and has not seen it.
+            // If the deduplication id is made from the content, this is an IQ or a subscription stanza from a
+            // lost node's copy. The lost node may have forwarded it already, so it is usually dropped. It is
+            // kept only if it is new to the session and fills the gap that a broken handover has left.
             if dedup_id == Some(id) {
                 let is_lacking = session.stream.inherited_part() == Some(InheritedPart::Gap);
                 if !is_lacking || session.dedup_window().contains(id) {
@@ -507,10 +506,10 @@ impl Resumption {
         }
         let mut sender = DeliveryToken::default();
         if matches!(token.duty(), Some(Duty::Ack(duty, _)) if duty.from() != self.router.me()) {
-            // Acknowledges the envelope as soon as the session's copy has the stanza, in three cases. The
-            // client sleeps, so the sending node must not wait for it. The stanza is not a message, so it has
-            // no deduplication id and must not be sent again. Or so many envelopes are unacknowledged that
-            // they would soon block all acknowledgements, even a backup node's.
+            // In three cases, the envelope is acknowledged as soon as the session's copy has the stanza:
+            // - The client sleeps, and the sending node must not wait for it.
+            // - The stanza is not a message. It has no deduplication id, so it must not be sent again.
+            // - Too many envelopes are unacknowledged. More would block all acks, even a backup node's.
             if session.is_asleep()
                 || !StanzaClass::of(&stanza).is_message()
                 || self.router.offline.has_too_many_pending_acks()
@@ -543,7 +542,7 @@ impl Resumption {
         let (this, session) = (Arc::clone(&self.router.resumption), Arc::clone(session));
         let last = session.sent_presence().last.clone();
         if let Some(last) = last {
-            // `was_available` is `false`; the client has got the last PEP items in its previous session
+            // the last argument is `false`: the client got the latest PEP items in its previous session
             self.router.hooks.report_sent_presence(&session, &last, false);
         }
         let hold = GapHold::new(Arc::clone(&session));
@@ -577,9 +576,9 @@ impl Resumption {
         });
     }
 
-    /// Handles a successor that still lacks stanzas of its predecessor on `node`. If `node` is lost, its
-    /// backup node has these stanzas, and the session waits for a merge. Otherwise the session is ended, so
-    /// that the client does not go on without them. The handover began `time` ago.
+    /// Called when the handover from `node`, which began `time` ago, has not brought all stanzas. If `node`
+    /// is lost, its backup node has the rest, and `session` waits for a merge to bring them. If `node` is
+    /// still there, `session` is ended, so that the client does not go on without them.
     async fn handle_broken_handover(
         &self,
         session: &Arc<BoundSession>,
@@ -594,8 +593,8 @@ impl Resumption {
         }
     }
 
-    /// Makes the stream wait for a merge with its session from the lost `node`. Only the latest session of a
-    /// stream is merged, so a session that has been replaced asks its successor to wait.
+    /// Makes `session` wait for a merge that brings the stanzas of its predecessor on the lost `node`. Only a
+    /// stream's latest session takes part in a merge, so a replaced session passes this on to its successor.
     async fn demand_merge(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
         if let Some(to) = self.successor_of(session.number) {
             let request = (to.number, node, time);
@@ -606,8 +605,8 @@ impl Resumption {
         self.router.adoption.absences.demand_merges(node, vec![Arc::clone(session)], time);
     }
 
-    /// Answers [`GAP`]: makes the session `number` wait for a merge that brings the missing stanzas. The
-    /// predecessor's later stanzas arrive before these, so the session holds them back.
+    /// Answers [`GAP`]. The session `number` waits for a merge that brings the missing stanzas. Until then,
+    /// it holds back the newer stanzas that its predecessor forwards.
     async fn take_over_gap(&self, number: SessionNumber, node: NodeId, time: Duration) -> bool {
         let Some(session) = self.current_or_former(number) else { return false };
         self.demand_merge(&session, node, time).await;
@@ -617,9 +616,9 @@ impl Resumption {
         true
     }
 
-    /// Waits until a session without a connection has its offline messages and has caught up, because a
-    /// handover keeps only the stanzas from the session's own predecessor in order, not these messages.
-    /// Returns `false` if, after [`SETTLE_TIME_MAX`], new messages would still overtake the missing ones.
+    /// Waits until a session without a connection has caught up and has fetched its offline messages. A
+    /// resumption must wait for that, because a handover would not keep those messages in order. Gives up
+    /// after [`SETTLE_TIME_MAX`], and returns `false` if new messages would then overtake the missing ones.
     pub async fn wait_until_resumable(&self, session: &BoundSession) -> bool {
         let complete = async {
             self.router.catch_up.wait_for_session(session.number).await;
@@ -628,8 +627,8 @@ impl Resumption {
         if timeout(SETTLE_TIME_MAX, complete).await.is_ok() {
             return true;
         }
-        // The session can still be resumed if it is catching up, because its successor will wait for the
-        // round too. It can also be resumed if its mailbox cannot be read, as new messages do not wait then.
+        // Two delays do not prevent a resumption. If the session is catching up, its successor will wait for
+        // the same round. If the mailbox cannot be read, new messages do not wait for it anyway.
         !session.stream.awaits_predecessor()
             && (session.stream.awaited_round().is_some()
                 || self.router.offline.is_fetch_failing(session))
@@ -653,7 +652,7 @@ impl Resumption {
         tokio::select! {
             biased;
             result = timeout(time_max, step) => result.is_ok(),
-            // a node that is not a member yet can resume sessions too, so only a member can count as lost
+            // `node` may still be joining, and such a node is not lost: so this watches only a member
             _ = members.wait_for(|members| !members.contains(node)),
                 if self.modules.cluster.members().contains(node) => false,
         }
@@ -671,7 +670,7 @@ impl Resumption {
         }
     }
 
-    /// Waits until the domain services know the successor `number`, or until its handover is over.
+    /// Waits until the domain services have learnt of the successor `number`, or its handover has ended.
     pub(crate) async fn wait_for_announcement(&self, number: SessionNumber) {
         if let Some(session) = self.current_or_former(number) {
             let is_known = |life: &StreamLife| life.inheritance().is_none_or(|it| it.is_announced);
@@ -703,8 +702,8 @@ impl Resumption {
     ) {
         let has_moved = self.forward_rest(session, to, described).await;
         session.stream.apply(StreamEvent::EndInheritance);
-        // If the successor appeared too late, or this session lacks stanzas, the successor must not go on. So
-        // it is not told that the handover has ended.
+        // The successor must not go on if it appeared too late, or if this session lacks stanzas. In these
+        // cases it is not told that the handover has ended, so it times out and finds the handover broken.
         if (has_moved || session.stream.is_dismissed()) && !session.stream.awaits_merge() {
             self.end_handover(to);
         }
@@ -738,8 +737,8 @@ impl Resumption {
             if !self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await
                 && cluster.members().contains(to.owner)
             {
-                // The answer comes when the successor's row is published, or the resumption has failed. While
-                // the successor's node is unreachable, it may still await permission to publish the row.
+                // The successor's node answers when it has published the row, or when the resumption has
+                // failed. An unreachable node may still publish the row later, so this retries.
                 while cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await
                     == Err(CallError::Unreachable)
                     && cluster.members().contains(to.owner)
@@ -792,8 +791,8 @@ impl Resumption {
         true
     }
 
-    /// Forwards what the replaced `session` has held back, when all stanzas of its own predecessor have
-    /// arrived. `behind` is what it has held back since the handover began.
+    /// The replaced `session` may have a predecessor of its own. Waits for all stanzas from there, and then
+    /// forwards those that `session` has held back. `behind` has those held back since the handover began.
     async fn forward_held_stanzas(
         &self,
         session: &BoundSession,
@@ -843,7 +842,8 @@ impl Resumption {
             }
         }
         cluster.remove_row(session.number);
-        // if the successor was lost, other nodes sent no unavailable presence while this row existed
+        // If the successor was lost with its node, the other nodes still saw this row, and sent no
+        // unavailable presence. So this node sends it, unless the successor was adopted.
         if !cluster.members().contains(to.owner) {
             self.router.adoption.wait_until_known(to.owner).await;
             if self.modules.sessions.successor_of(session).is_none() {
@@ -874,7 +874,7 @@ impl Resumption {
         });
         let is_message = |stanza: &Stanza| matches!(stanza.kind, Kind::Message(_));
         let was_copied = |item: &OutboxItem<DeliveryToken>| {
-            // a message in the mailbox has no carbon copies: it was stored because no client was connected
+            // no client was connected when the mailbox got this message, so none has a carbon copy of it
             match item.token.duty() {
                 Some(Duty::OfflineStore(_)) => return false,
                 Some(Duty::OfflineCopy(copy)) if copy.was_stored => return false,

@@ -30,17 +30,17 @@ use crate::archive::stanza_id::has_stanza_id;
 use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
-/// An envelope whose message the mailbox has refused is acknowledged only after the client has the message.
-/// If this node owes more acknowledgements than this, it acknowledges such an envelope at once.
+/// If the mailbox refuses a message, this node acknowledges its envelope only when the client has it. But
+/// once more envelopes than this are unacknowledged, the node stops waiting for the client.
 ///
 /// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list of
 /// unprocessed ones. Slow clients could make that list long, and so delay all later acknowledgements. The
 /// value is a quarter of the length at which that begins (`PAUSE_PER_THOUSAND` in `cluster/core/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
-/// If archives are off, a queued message that the backup node has goes to the mailbox too once this many
-/// checks find it unacknowledged. The checks are 0.4 s apart, and a phone can need a second. Unmeasured
-/// default.
+/// With archives off, a queued message goes to the mailbox when this many checks have found it
+/// unacknowledged, even if the backup node has it. Checks are 0.4 s apart, and a phone can need a second.
+/// Unmeasured default.
 const OVERDUE_COUNT_MAX: u32 = 3;
 
 /// Like `OVERDUE_COUNT_MAX`, for an archived message: it is stored after 3.2 s. Unmeasured default.
@@ -54,9 +54,9 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
 impl OfflineMessages {
-    /// Lets the senders of `items` get their acknowledgements, although the client of `session` is late with
-    /// its own. For this, messages are copied to the mailbox. Returns `false` if the caller must call again,
-    /// because some items have to wait longer or a request to store copies may have failed.
+    /// Called when the client of `session` is late in acknowledging `items`. Copies the messages to the
+    /// mailbox, so that their senders need not wait any longer. Returns `false` if the caller must call
+    /// again, because some items are not due yet or a request to store copies may have failed.
     pub fn copy_unacknowledged<'a>(
         &self,
         session: &BoundSession,
@@ -106,8 +106,8 @@ impl OfflineMessages {
         is_done
     }
 
-    /// Returns the `MirroredDuty` in the token of `item` if archives are off, and the sender was acknowledged
-    /// only because the session's backup node has the message. That never applies to a sender on this node.
+    /// Detects a message that is only in memory, although its sender no longer waits: archives are off, and
+    /// the backup node has it. Never applies to a sender on this node. The result counts overdue checks.
     fn mirrored_text<'a>(
         &self,
         session: &BoundSession,
@@ -121,7 +121,7 @@ impl OfflineMessages {
         is_text.then_some(duty)
     }
 
-    /// Returns the `MirroredDuty` in the token of `item` if archives are on and no sender waits any more.
+    /// Like `mirrored_text`, for when archives are on: detects a message for which no sender waits any more.
     fn mirrored_archived<'a>(
         &self,
         item: &'a OutboxItem<DeliveryToken>,
@@ -145,7 +145,7 @@ impl OfflineMessages {
         let mut token = std::mem::take(&mut item.token);
         let dedup_id = token.dedup_id().unwrap_or_else(DedupId::random);
         if let Some(Duty::OfflineCopy(copy)) = token.duty() {
-            // an earlier request to store this message has no known result: the new copy takes over its token
+            // an earlier copy may or may not have been stored: moves the message's token to the new copy
             let original_token = copy.take_token();
             token.stored();
             token = original_token;
@@ -262,7 +262,7 @@ impl OfflineMessages {
         if stored.times.iter().any(|time| *time != 0) {
             self.router.erasures.note_stored(account, stanzas.iter());
             let place = WaitingPlace::OfflineStore;
-            // if a session (`holder`) has the messages, the extensions were told of the archived ones already
+            // an archived message that a session (`holder`) still has queued was reported already
             let is_unreported =
                 |stanza: &&Stanza| request.holder.is_none() || !has_stanza_id(stanza, account);
             self.router.hooks.report_waiting_messages(account, place, &Transit::default, || {
@@ -277,8 +277,8 @@ impl OfflineMessages {
     }
 }
 
-/// Lets the sender of a queued stanza get its acknowledgement when the backup node has the stanza. Any
-/// earlier, it could be lost: an adopted session gets only what its copy has and what the senders still keep.
+/// Acknowledges a queued stanza to its sender once the backup node has it. Until then the sender must keep
+/// the stanza, because the copy lacks it and this node might be lost.
 pub(super) fn release_when_mirrored(session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
     let sender = match item.token.duty() {
         Some(Duty::OfflineCopy(copy)) => copy.take_sender(),

@@ -1,5 +1,6 @@
-//! Routes the messages in session copies that are not adopted. Such a session had just ended when its node
-//! was lost (`session_manager/copy/ended_copies`), or was lost while other nodes had given this node up.
+//! Rescues the messages from session copies that will not be adopted. Either the session had just ended when
+//! its node was lost (`session_manager/copy/ended_copies`), or the other nodes had given this node up, and
+//! have dealt with the session without it.
 
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::copy::SessionCopy;

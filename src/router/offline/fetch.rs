@@ -3,10 +3,12 @@
 //! A session fetches when it begins to accept messages, when it has moved to this node without its client,
 //! and when the mailbox has received messages that the session lacks. A resumption causes no fetch.
 //!
-//! During a fetch, the session holds back new messages. If the home node does not answer, it does so for up
-//! to 11 s, so that another node can replace a home node whose disk hangs; with a database or a single node,
-//! for 3 s. After a split, a fetch waits for the mailbox rows of the other side: up to 10 s, or 30 s while
-//! rows keep arriving. Messages whose rows come later are delivered out of order.
+//! During a fetch, the session holds back new messages. If the home node does not answer, the session waits
+//! up to 11 s, which lets another node replace a home node whose disk hangs. With a database or a single
+//! node, it waits only 3 s.
+//!
+//! After a split, a fetch waits up to 10 s for the mailbox rows of the other side, or 30 s while rows keep
+//! arriving. Messages whose rows come later are delivered out of order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,8 +55,8 @@ pub(super) const FETCH: Service<SessionNumber, ()> =
 /// between them, the attempts take longer than the cluster needs to detect a lost node.
 const TRIES_MAX: u32 = 10;
 
-/// Number of attempts during which new messages are held back if the home node does not answer. The last
-/// attempt begins after 7 s or more, and a node whose disk hangs stops being a home node after about 6 s.
+/// After this many unanswered attempts, a session stops holding back new messages. The last one begins after
+/// 7 s or more, so it reaches the next home node: a node whose disk hangs is replaced after about 6 s.
 const HELD_TRIES_MAX: u32 = 3;
 
 /// Pause before a home node that has not answered is asked again.
@@ -100,7 +102,7 @@ impl OfflineMessages {
         });
     }
 
-    /// The account of a session that accepts messages, if this node is its home node.
+    /// Returns the account of `row`, if the session accepts messages and this is the account's home node.
     fn account_at_home(&self, row: &SessionRow) -> Option<BareJid> {
         let account = accepts_messages(row).then(|| Jid::parse(&row.jid))?.ok()?.bare();
         self.is_home_node_of(&account).then_some(account)
@@ -125,8 +127,8 @@ impl OfflineMessages {
             || self.is_home_node_of(account)
     }
 
-    /// Whether `message` would overtake offline messages at a `chosen` session that has not sent its first
-    /// presence, and so has not fetched them. If this node cannot see the mailbox, it assumes there are some.
+    /// Whether `message` would overtake offline messages. That can happen if a `chosen` session has sent no
+    /// presence yet, and so has not fetched them. A mailbox that this node cannot see counts as not empty.
     pub(crate) fn would_pass_stored(
         &self,
         message: &Stanza,
@@ -221,8 +223,8 @@ impl OfflineMessages {
         }
     }
 
-    /// Waits for the fetches of offline messages that `session` has begun. Without a connection, they do not
-    /// wait for the client.
+    /// Waits until `session` has finished the fetches that it has begun. If the session has no connection, a
+    /// fetch only queues the messages, so this does not wait for the client to return.
     pub(crate) async fn wait_for_fetches(&self, session: &BoundSession) {
         let (turn, reached) = oneshot::channel::<()>();
         if self.router.account_queues.push(&queue_of(session), async { drop(turn) }).is_ok() {
@@ -230,7 +232,7 @@ impl OfflineMessages {
         }
     }
 
-    /// Whether `session` no longer holds back new messages, because its fetch of the mailbox gets no answer.
+    /// Whether a fetch of `session` has got no answer. The session then stops holding back new messages.
     pub(crate) fn is_fetch_failing(&self, session: &BoundSession) -> bool {
         self.failing_fetches.lock().contains(&session.number)
     }
@@ -256,7 +258,7 @@ impl OfflineMessages {
                 if home.is_some() {
                     continue;
                 }
-                // new messages keep waiting only while another node might take over as the home node
+                // holding new messages back any longer helps only if another node can become the home node
                 let may_change_home = has_timed_out
                     && !self.modules.durable.is_in_database()
                     && self.modules.cluster.members().others().next().is_some();
@@ -331,9 +333,9 @@ impl OfflineMessages {
         }
         let known = session.known_id(dedup_id);
         let is_suspended = session.stream.suspension().is_some();
-        // If no client is connected, a message that is already in the session's outbox is skipped, and stays
-        // in the mailbox. A message is always skipped if the outbox has only its carbon copy, because that
-        // copy would not be stored again.
+        // Skips the message, and leaves it in the mailbox, in two cases. One: the session has it queued, and
+        // has no connection. Two: the session has queued its carbon copy, which would not be stored again if
+        // the session ended.
         if known.is_some_and(|id| (is_suspended || id != dedup_id) && session.is_queued(id)) {
             return Ok(());
         }
@@ -363,7 +365,7 @@ impl OfflineMessages {
         if known.is_none() {
             self.share_stored(session, &message, dedup_id);
         }
-        // `write_to` drops a duplicate as if it were delivered, which removes it from the mailbox
+        // if the session has had the message, `write_to` only reports it delivered, so the mailbox removes it
         let token = DeliveryToken::new(Duty::OfflineStore(delivery));
         let item = OutboxItem::new(message, token);
         self.modules.sessions.write_to(session, item, known.or(Some(dedup_id))).map(drop)
@@ -379,7 +381,7 @@ impl OfflineMessages {
         let Ok(account) = BareJid::parse(&request.account) else { return };
         self.router.hooks.report_connected_session(&account, request.session_ref);
         let sessions = Arc::clone(&self.modules.sessions);
-        // only the session that has a message queued gets its copy from the mailbox, while it is connected
+        // while a connected session has a message in its queue, no other session gets the mailbox's copy
         let is_connected = move |account: &str, holder: SessionRef| {
             let entries = sessions.of(account);
             entries

@@ -34,7 +34,7 @@ pub struct OfflineMessages {
     /// Messages that wait to be written to the offline store, by account.
     unstored_messages: DashMap<Box<str>, UnstoredMessages>,
     postponed: Mutex<PostponedMessages>,
-    /// The sessions that no longer hold back new messages, because their fetch of the mailbox gets no answer.
+    /// Sessions whose fetch the home node has not answered. They have stopped holding back new messages.
     failing_fetches: Mutex<BTreeSet<SessionNumber>>,
 }
 
@@ -49,12 +49,10 @@ impl OfflineMessages {
         })
     }
 
-    /// The number of accounts whose messages wait until the store works again.
     pub(crate) fn postponed_count(&self) -> usize {
         self.postponed.lock().count()
     }
 
-    /// Registers the handlers for other nodes' requests about offline messages.
     pub(crate) fn serve(self: &Arc<Self>) {
         let cluster = &self.modules.cluster;
         cluster.serve(STORE_COPIES, self, Self::answer_copy_request);

@@ -178,14 +178,14 @@ impl OfflineMessages {
         let dedup_ids: HashSet<DedupId> =
             dedup_ids.into_iter().filter_map(EncodedId::decode).collect();
         if session.is_asleep() && session.withdraw(&dedup_ids) < dedup_ids.len() {
-            // the mailbox's refusal may have overtaken the message, so this tries again after a barrier
+            // a message may still be on its way to the session, so this tries again after a barrier
             self.modules.cluster.barrier().await;
             session.withdraw(&dedup_ids);
         }
     }
 
-    /// Wraps the token of a stanza that another node or session might have put into the mailbox. When the
-    /// client of `session` acknowledges the stanza, the new token removes it from the mailbox.
+    /// Another node or session might have put `stanza` into the mailbox. Returns a token that wraps `token`,
+    /// and also removes the stanza from the mailbox when the client of `session` acknowledges it.
     pub fn token_of_uncertain(
         &self,
         session: &BoundSession,
@@ -205,19 +205,17 @@ impl OfflineMessages {
         DeliveryToken::new(Duty::OfflineCopy(copy))
     }
 
-    /// Makes the client's acknowledgement of the queued `item` remove it from the mailbox, if it is there.
+    /// Arranges that `item` is removed from the mailbox, if it is there, when the client acknowledges it.
     pub fn mark_uncertain(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
         let token = std::mem::take(&mut item.token);
         item.token = self.token_of_uncertain(session, &item.bytes, token.dedup_id(), token);
     }
 
-    /// Marks a session as disconnected. Senders stop waiting for its queued stanzas, and for the
-    /// unacknowledged ones in `window`. If the account has no connected device, the messages among them go to
-    /// the mailbox.
+    /// Marks a session as disconnected. The senders of its stanzas, queued or in `window`, stop waiting for
+    /// the client. If the account has no connected device, the messages also go to the mailbox.
     ///
-    /// Sessions that were bound after `since` do not count as connected, because they lack the messages. If
-    /// `session` is marked as disconnected already, it has come from another node, which has stored its
-    /// messages.
+    /// A device that has logged in after `since` lacks these messages, so it does not count as connected. If
+    /// `session` is already marked, nothing is stored: it comes from another node, which has done that.
     ///
     /// Returns the stanzas for which this node may have to wake the client.
     pub fn handle_lost_connection(
@@ -236,7 +234,7 @@ impl OfflineMessages {
                 entry.row.flags & CONTINUED != 0 || u128::from(bound_at(entry.row.bound)) < since
             });
         }
-        // ignores this node's adopted sessions: none has a client, even if it is not marked so yet
+        // a session that this node has adopted has no client, even if its row lacks `DISCONNECTED` so far
         entries.retain(|entry| {
             let sibling = self.modules.sessions.local(entry.number);
             entry.owner != self.router.me()
@@ -261,7 +259,7 @@ impl OfflineMessages {
             }
         });
         self.store_copies(session.jid.bare(), None, pending);
-        // while this session was connected, no other could fetch the mailbox's copies of its messages
+        // the mailbox has withheld this session's messages from other sessions, which may now fetch them
         self.offer_to_connected(&session.jid.bare());
         waking
     }
@@ -269,7 +267,7 @@ impl OfflineMessages {
     fn release_sender(&self, session: &BoundSession, item: &mut OutboxItem<DeliveryToken>) {
         match item.token.duty() {
             Some(Duty::OfflineStore(delivery)) => {
-                // ends this delivery, so that another session of this node can fetch the message
+                // a node delivers a stored message to one session at a time: this frees it for another one
                 let token = self.modules.offline.token_of_stored(
                     &session.jid,
                     delivery.dedup_id(),

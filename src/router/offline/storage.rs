@@ -179,9 +179,9 @@ impl OfflineMessages {
         }
     }
 
-    /// Drops the messages that a session could not deliver, if they were deleted from the archive meanwhile.
-    /// The mailbox may still have a copy of such a message, so the account's sessions are then told to fetch
-    /// the mailbox.
+    /// A message that a session has failed to deliver may have been deleted from the archive meanwhile.
+    /// Removes such messages from `messages`. The mailbox may still have a copy of one, so the account's
+    /// sessions are then told to fetch the mailbox.
     async fn leave_out_erased(&self, account: &BareJid, messages: &mut UnstoredMessages) {
         let archive = Arc::clone(self.router.archive());
         let ids: Vec<ArchiveId> = messages
@@ -206,7 +206,6 @@ impl OfflineMessages {
         self.request_fetch(account);
     }
 
-    /// Converts a stanza to the form that the mailbox stores.
     pub(super) fn offline_message(
         &self,
         account: &BareJid,
@@ -257,8 +256,8 @@ impl OfflineMessages {
         self.return_messages(refused, error.into());
     }
 
-    /// Returns each postponed message with an error if its sender is there to see the error. Tries again to
-    /// store the others, ahead of the messages that have arrived since.
+    /// Handles the messages whose write has failed. If a message's sender is still there, the sender gets an
+    /// error. The other messages are written again, ahead of those that have arrived since.
     async fn retry(self: Arc<Self>, account: BareJid) {
         let mut messages = self.postponed.lock().take(&account);
         let refused: UnstoredMessages =

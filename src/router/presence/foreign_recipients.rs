@@ -128,7 +128,7 @@ impl Presence {
             if is_prompt && !is_oldest || self.without_session().is_empty() {
                 continue;
             }
-            // waits for adopted sessions and those of nodes that are back, so that none counts as gone
+            // a session is not gone if it is being adopted, or its node has just come back: waits for its row
             Arc::clone(&self.router.adoption).wait_for_other_nodes().await;
             cluster.barrier().await;
             if self.router.adoption.absences.has_silent_nodes()

@@ -1,6 +1,6 @@
 //! Keeps directed presence from other servers and components, such as that of their rooms, because no probe
-//! can fetch it again. The node where it enters and the recipient's node keep the latest stanza for each
-//! sender and recipient. After a split, a session gets the latest stanza that any node has, if it lacks it.
+//! can fetch it again. Two nodes keep the latest stanza of each sender and recipient: the node where it
+//! enters, and the recipient's node. After a split, sessions get the kept stanzas that they have missed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const LATEST: Service<Duration, Vec<(Duration, Bytes)>> =
 /// are forgotten. This is an unmeasured default.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Above this size, a stanza is recorded only if its recipient has asked for it (`has_asked_for`).
+/// Once the record has this size, it takes only stanzas that their recipient has asked for (`has_asked_for`).
 const CROWDED_BYTES: usize = BYTES_MAX / 2;
 
 /// Estimated memory of a recorded presence stanza besides its bytes.
@@ -199,8 +199,8 @@ impl Presence {
         senders.insert((from, to), kept, are_needed, bytes_max);
     }
 
-    /// Asks all nodes for the presence from other domains that has come within the last `time` for accounts
-    /// with sessions here. Returns the latest per sender and recipient, or `None` if a node does not answer.
+    /// Collects from all nodes the presence that other domains have sent to this node's users in the last
+    /// `time`. Returns the latest stanza per sender and recipient, or `None` if a node does not answer.
     pub(super) async fn fetch_foreign_presence(&self, time: Duration) -> Option<LatestPresence> {
         // ages count from the request, so that no stanza looks newer than it is and undoes a later one
         let asked_at = Instant::now();
@@ -222,8 +222,8 @@ impl Presence {
         Some(latest)
     }
 
-    /// Gives `session` the presence in `latest` that it lacks. A session that was merged (`is_merged`) also
-    /// gets what this node has delivered already, because the merge may have brought older presence after it.
+    /// Writes to `session` the stanzas in `latest` that it has not received. After a merge (`is_merged`),
+    /// writes the others too, because the merge may have overwritten them at the client with older presence.
     pub(super) fn deliver_foreign_presence(
         &self,
         session: &BoundSession,
@@ -257,7 +257,7 @@ impl Presence {
             let own = senders.latest.get(to).and_then(|senders| senders.get(from));
             let own = own.filter(|own| own.at >= kept.at || own.stanza == kept.stanza);
             let newest = own.unwrap_or(kept).clone();
-            // a stanza to the bare JID is always written: `is_delivered` may refer to another session
+            // for a bare JID, `is_delivered` does not say which session got the stanza, so it is ignored
             if !newest.is_delivered || is_merged || to.resource().is_none() {
                 self.router.write_to_session(session, newest.stanza.clone());
                 // unknown senders get the lower limit, so that they cannot fill this node's memory

@@ -126,8 +126,8 @@ impl Presence {
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
         let contacts = self.modules.contacts.try_presence_contacts(&account);
-        // the client will not repeat its presence after the error, so `omissions` sends it to the contacts
-        // when the roster is readable again
+        // If the roster is unreadable, the client gets an error, but will not send its presence again. So the
+        // account is noted, and `omissions` sends the presence once the roster can be read.
         let contacts = contacts.unwrap_or_else(|error| {
             self.modules.note_unread(&account, read_contacts, &error);
             self.router.bounce(stanza, error.into());
@@ -270,8 +270,8 @@ impl Presence {
             false => BTreeSet::new(),
         };
         if self.may_go_on_elsewhere(session) {
-            // Recipients at other domains get no unavailable presence yet, as the client may still be online
-            // at a silent node. All nodes get their addresses, so that it can be sent later.
+            // The client may still be online at a silent node, so recipients at other domains are not told
+            // yet. All nodes learn their addresses, so that any node can send the unavailable presence later.
             self.announce_recipients((&session.jid, &directed), true, None);
             directed.retain(|to| !self.is_foreign(to));
         }
@@ -341,7 +341,7 @@ impl Presence {
             copy.to = Some(account.clone().into());
             if !self.may_send(&copy) {
                 if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
-                    // kept for sending later, in case the block list was only unreadable
+                    // `may_send` also refuses if a block list is unreadable; the presence is then sent later
                     let farewell = stanza.from.clone().map(|from| (from, None));
                     self.modules.unread.keep_farewells(farewell);
                 }
@@ -373,9 +373,9 @@ impl Presence {
         }
     }
 
-    /// Whether `broadcast` is available presence that its recipient is no longer allowed to see. It must then
-    /// be dropped: after waiting in a queue, it could arrive behind the unavailable presence from the end of
-    /// the subscription.
+    /// Whether `broadcast` is available presence that its recipient may no longer see. The subscription can
+    /// end while a broadcast waits in a queue. The broadcast must then be dropped, or it would undo the
+    /// unavailable presence that the end of the subscription has caused.
     fn is_withdrawn(&self, broadcast: &Stanza) -> bool {
         let (Some(from), Some(to)) = (&broadcast.from, &broadcast.to) else { return false };
         broadcast.kind == Kind::Presence(PresenceType::Available)
@@ -448,9 +448,9 @@ impl Presence {
         }
     }
 
-    /// Writes presence from a session of the node `sender` to the available sessions that `accounts`
-    /// have on this node. On a busy node, a client gets the presence of other accounts on the beat,
-    /// because a write to a socket costs more than all the rest.
+    /// Writes presence from a session on the node `sender` to the available local sessions of `accounts`. The
+    /// write to the socket is the most expensive step. So a busy node collects presence from other accounts,
+    /// and writes it at the next beat.
     pub(crate) fn write_to_accounts(&self, sender: NodeId, stanza: &Stanza, accounts: &[Jid]) {
         let from = stanza.from.as_ref().map(Jid::bare_str);
         let write = |session: &BoundSession, bytes| {
@@ -478,7 +478,7 @@ impl Presence {
         if is_unavailable && superseded.is_some_and(|from| self.is_replaced(sender, from)) {
             return;
         }
-        // records the change for corrections after a split here too: the sender's node may lose its record
+        // the sender's node records this change too, but may lose the record before a split is repaired
         if let Some(from) = from.as_ref().filter(|_| is_unavailable) {
             self.note_change(from.as_jid());
         }
@@ -527,7 +527,7 @@ impl Presence {
         }
     }
 
-    /// Whether `jid` now belongs to an available session from a new login at a node other than `node`. The
+    /// Whether the client `jid` has logged in again at a node other than `node`, and is available there. The
     /// old session's unavailable presence can arrive after the new session's presence, and must not undo it.
     /// A session whose row remains only for a handover does not count as a new login.
     fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
@@ -540,7 +540,6 @@ impl Presence {
         })
     }
 
-    /// Routes directed presence from a session of this node.
     fn send_directed(&self, session: &BoundSession, presence: Stanza) {
         let unrouted = self.router.services().try_fold(presence, |presence, service| {
             service.route_directed_presence(session, presence)

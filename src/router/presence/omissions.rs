@@ -1,6 +1,7 @@
-//! Sends the presence and the events that a node has omitted while it could not read the rows of an account
-//! (`unread_rows`). When the rows are readable again, the account's sessions are corrected as after a split,
-//! and its subscribers get its presence. Until then, a second node has a copy of the list of omissions.
+//! While a node cannot read an account's rows, it omits some presence and events (`unread_rows`). This module
+//! sends them when the rows are readable again: it corrects the account's sessions as after a split, and
+//! sends the account's presence to its subscribers. Until then, a second node has a copy of the list of
+//! omissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ const MAKE_UP: Service<Omissions, bool> =
 /// The pauses before rows are read again. These are unmeasured defaults.
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// The longest pause before omitted presence is sent once more. The pauses grow, or else a row whose reads
-/// fail now and then would flood the clients with presence. This is an unmeasured default.
+/// The longest pause between two passes that send omitted presence. The pauses grow, so that a row that is
+/// unreadable again and again does not flood the clients with presence. This is an unmeasured default.
 const REST_MAX: Duration = Duration::from_secs(60);
 
 /// The least time between two updates of another node's copy of the list of omitted presence and events.
@@ -69,7 +70,7 @@ impl Presence {
         })
     }
 
-    /// Sends each change of the list of omitted presence and events to a second node. Never returns.
+    /// Keeps a second node's copy of the list of omissions up to date. Never returns.
     pub(super) async fn copy_omissions(&self) {
         let cluster = &self.modules.cluster;
         let mut state = self.modules.unread.watch();
@@ -152,8 +153,8 @@ impl Presence {
         answers.into_iter().all(|(_, answer)| answer == Ok(true))
     }
 
-    /// Sends the presence of the accounts in `omissions` to their subscribers. Those at other domains get the
-    /// presence of available sessions from [`Self::make_up_here`] instead.
+    /// Sends subscribers the presence of the accounts in `omissions`. Subscribers at other domains get only
+    /// the omitted unavailable presence here; each session's own node sends them the rest (`make_up_here`).
     fn show_again(&self, omissions: &Omissions) {
         for (from, to) in &omissions.farewells {
             let account = from.bare();

@@ -64,7 +64,7 @@ impl Presence {
             {
                 continue;
             }
-            // if the session ends now, the request is sent to the account's next session
+            // a failed write is ignored: the account's next session gets the request at its login
             let token = DeliveryToken::default();
             let _ = self.modules.sessions.write(session.number, request, token, None);
         }
@@ -74,7 +74,7 @@ impl Presence {
     /// the other session may have received or sent older presence.
     pub fn exchange_again(&self, session: &BoundSession) {
         self.note_merge(session);
-        // the merged queue may have shown lost sessions as available, so a loss must be reportable again
+        // the merge may have shown a lost session as available again, so its loss may be reported anew
         session.lost_sessions().clear();
         let account = session.jid.bare();
         let contacts = self.contacts(&account);

@@ -2,11 +2,11 @@
 //! §4.2.2, §4.3). Such sessions can miss each other's presence, because neither node knows the
 //! session on the other node yet.
 //!
-//! Therefore each node checks its new sessions after a barrier. It then knows every session that has
-//! logged in without knowing the new one, and has the answers to its probes. A check repairs both
-//! directions, because the contact's session may be too old to be checked by the other node:
-//! - This node probes available contacts whose presence the new session has not received.
-//! - This node sends the new session's presence to available contacts that have not received it.
+//! Therefore each node checks its new sessions after a barrier. By then it knows the sessions that have
+//! logged in at the same moment, and has the answers to its probes. The contact's session may be too old to
+//! be checked by its own node, so this node repairs both directions:
+//! - It probes available contacts whose presence the new session has not received.
+//! - It sends the new session's presence to available contacts that have not received it.
 //!
 //! Contacts that are added after the login are not checked: they get presence as part of the roster
 //! change.
@@ -64,8 +64,8 @@ fn still_missing(
 }
 
 impl Presence {
-    /// Starts to record with whom a session exchanges presence, and schedules a check for presence that it
-    /// misses or fails to send during its login. Called when the session becomes available.
+    /// Called when a session becomes available. Starts to record with whom it exchanges presence, and
+    /// schedules a check that finds the contacts that it has missed.
     pub(super) fn schedule_presence_repair(
         &self,
         session: &BoundSession,
@@ -78,7 +78,7 @@ impl Presence {
             let mut checked_groups = None;
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;
-                // checks a second time only if shared groups have changed: a node may learn of that late
+                // a node may learn late that shared groups have changed; only then is the second check needed
                 let (state, shared) = this.modules.contacts.shared().announced_of_account(&account);
                 if checked_groups.replace(state) != Some(state) {
                     contacts.shared = shared;
@@ -89,15 +89,14 @@ impl Presence {
         });
     }
 
-    /// Records that the presence of the session `from` has reached the new session `number`.
     pub(super) fn note_presence_received(&self, number: SessionNumber, from: &FullJid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.received_from.get_or_insert_with(from.as_str(), |from| from.into());
         }
     }
 
-    /// Records the sessions of `accounts` as recipients of the presence of the new session
-    /// `number`. Only [`Self::rows_that_may_miss`] are recorded.
+    /// Records that the new session `number` sends its presence to the available sessions of `accounts`.
+    /// Sessions that have logged in at this node are left out, because they cannot miss it.
     ///
     /// Call this before sending the presence. Otherwise a session that appears in between would be
     /// recorded without having received the presence.
@@ -112,7 +111,6 @@ impl Presence {
         }
     }
 
-    /// Records that the presence of the new session `number` was sent to the session `viewer`.
     pub(super) fn note_presence_sent(&self, number: SessionNumber, viewer: &Jid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
             exchange.sent_to.extend(viewer.resource().map(|_| viewer.as_str().into()));
@@ -144,7 +142,7 @@ impl Presence {
     ) -> Option<MissingPresence> {
         let session = self.repaired_session(number)?;
         session.row().priority?;
-        // if the session has moved, skips later logins: they exchange presence with its successor
+        // a contact that has logged in after the session has moved exchanges presence with the successor
         let moved_at = self.modules.sessions.successor_of(&session).map(|row| row.bound);
         let is_later = |jid: &FullJid, moved_at: u64| {
             let entries = self.rows_of(jid);
@@ -175,8 +173,8 @@ impl Presence {
         })
     }
 
-    /// Finds the sessions that should have exchanged presence with the new session `number`, and makes up for
-    /// it. Returns `None` if there are none, or if the session has ended.
+    /// Exchanges presence between the new session `number` and the contacts that it has missed. Returns
+    /// `None` if it has missed none, or has ended.
     async fn repair(
         &self,
         number: SessionNumber,
@@ -238,9 +236,9 @@ impl Presence {
         }
     }
 
-    /// Returns the available sessions of `account` whose presence a new session on this node may have missed:
-    /// those on other nodes, and those that have moved here, because their former node may have died before
-    /// it checked them for missed presence.
+    /// Returns the available sessions of `account` that a new session on this node may have missed. These are
+    /// the sessions on other nodes, and those that have moved here: their former node may have died before it
+    /// ran its own check.
     fn rows_that_may_miss(
         &self,
         account: &BareJid,

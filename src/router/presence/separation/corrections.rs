@@ -1,6 +1,6 @@
 //! Corrects the presence that clients show, after nodes were apart. Each node keeps *notes* of the addresses
-//! whose presence has changed (`recent`). The nodes exchange them, and each session gets the current presence
-//! of the noted addresses that it sees. If a node's notes are incomplete, it gets that of all its contacts.
+//! whose presence has changed (`recent`), and the nodes exchange them. Each session then gets the current
+//! presence of those contacts that are in the notes, or of all its contacts if any notes are incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,10 +36,10 @@ const BATCH_SESSIONS: usize = 256;
 /// If a payload was not kept, empty available presence is sent in its place. This is an unmeasured default.
 const DIRECTED_BYTES_MAX: usize = 16 << 10;
 
-/// For each recipient, the senders that its client might still show as online without the right to see them.
+/// By recipient, the contacts that it may no longer see, but that its client might still show as online.
 type FormerContacts = BTreeMap<Jid, BTreeSet<Jid>>;
 
-/// Whether a client uses `session` for more than messages: it has sent presence, or gets pushes.
+/// Whether a client uses `session`, and has sent presence or switched on a feature such as roster pushes.
 fn has_client_with_state(session: &BoundSession) -> bool {
     let has_presence = {
         let sent = session.sent_presence();
@@ -71,7 +71,7 @@ impl Presence {
         });
     }
 
-    /// Records that the presence of a session or an occupant has changed, or that a client was told so.
+    /// Records that clients may have seen the presence of `from` change. `from` is a session or an occupant.
     pub fn note_change(&self, from: &Jid) {
         self.note(from, None);
     }
@@ -81,7 +81,7 @@ impl Presence {
         self.take_over_omissions(node);
     }
 
-    /// Records that this node sends a pubsub event, so that catching up treats the node as having clients.
+    /// Records that this node sends a pubsub event. After a split, that counts as a sign that it had clients.
     pub fn note_event(&self) {
         if self.modules.sessions.may_have_to_catch_up() {
             self.recent.lock().client_left_at = Some(Instant::now());
@@ -141,8 +141,8 @@ impl Presence {
         }
     }
 
-    /// While catching up, records presence that `to` is not allowed to see, so that it is withdrawn. A node
-    /// that was away may have sent it according to an outdated roster.
+    /// A node that was away may have an outdated roster, and send presence that `to` is not allowed to see.
+    /// During catching up, this records such presence, so that the correction withdraws it.
     pub(in crate::presence) fn note_if_unentitled(&self, from: &FullJid, to: &Jid) {
         if self.modules.sessions.is_catching_up.load(Ordering::Relaxed)
             && self.modules.durable.is_loaded(from.as_jid().bare_str())
@@ -158,8 +158,8 @@ impl Presence {
         self.modules.may_see(&from.bare(), to) != Ok(false) && self.modules.may_pass(&presence)
     }
 
-    /// Gives `sessions` the true presence of their contacts. Returns the `Separation` from which rooms and
-    /// extensions make their own corrections, or `None` after a failure.
+    /// Sends `sessions` the current presence of their contacts. Returns what has changed, so that rooms and
+    /// extensions can make their own corrections. Returns `None` after a failure.
     pub(crate) async fn correct(
         self: &Arc<Self>,
         period: Period,
@@ -197,8 +197,8 @@ impl Presence {
         Duration::from_micros(self.modules.cluster_micros().saturating_sub(period.first))
     }
 
-    /// Like [`Self::correct`], with each node's record of presence changes given in `answers`. `own_changes`
-    /// has the addresses that only this node has recorded.
+    /// Like [`Self::correct`], but the caller has collected the notes of all nodes in `answers`.
+    /// `own_changes` has the changes that no other node has noted.
     pub(in crate::presence) async fn correct_by(
         self: &Arc<Self>,
         period: Period,
@@ -232,8 +232,8 @@ impl Presence {
         let time = self.time_since(period);
         let side = side_of_all_clients(&answers);
         if side.is_some() {
-            // Only a node without clients was away, so only merged and moved sessions need corrections. A
-            // moved session may have come from that node, or have moved before that node's rows arrived.
+            // The node that was away had no clients, so most sessions have missed nothing. Merged and moved
+            // sessions may have: a session can have moved from that node, or before that node's rows arrived.
             let has_moved = |it: &BoundSession| it.row().flags & CONTINUED != 0 && it.age() <= time;
             sessions.retain(|session| merged.contains(session.jid.as_jid()) || has_moved(session));
         }
@@ -259,8 +259,8 @@ impl Presence {
             }
         })
         .await?;
-        // sessions whose rows were unreadable are corrected later, so `unread` keeps the period's start and
-        // the recorded changes of presence
+        // A session cannot be corrected while its account's rows are unreadable. `unread` keeps what
+        // `omissions` needs to correct it later: the start of the period, and the notes.
         self.modules.unread.reach_back(period.first);
         let farewells = answers.into_iter().flat_map(|(_, notes)| notes.all);
         self.modules.unread.keep_farewells_for(&all_sessions, farewells);
@@ -290,8 +290,9 @@ impl Presence {
         }
     }
 
-    /// Repeats the directed presence of `session` to local users who do not get its broadcasts. Those among
-    /// `withdrawn` get unavailable presence, unless the session has sent them available presence since.
+    /// Repeats the directed presence of `session` to local users who do not get its broadcasts. `withdrawn`
+    /// lists users who may have lost the right to see the session. They get unavailable presence, unless the
+    /// session has directed available presence to them since.
     fn direct_again(
         &self,
         session: &BoundSession,

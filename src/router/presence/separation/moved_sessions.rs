@@ -1,6 +1,6 @@
 //! Corrects the presence of a full JID that has several sessions. This happens while a stream moves, and when
-//! a node comes back with a session whose client has continued elsewhere. The session with the latest row
-//! counts. If another one has sent presence or was probed, the viewers get the remaining session's presence.
+//! a node comes back with a session whose client has continued elsewhere. Only the latest session is valid.
+//! If an older one sends presence or is probed, its viewers get the valid session's presence afterwards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +31,8 @@ pub(in crate::presence) const WAITING_PROBES_MAX: usize = 100_000;
 /// check. Unmeasured default.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a probe checks whether a stream has finished moving; the checks outlast any handover or merge.
-/// After the last one, the address's latest session is probed.
+/// Maximum number of checks whether a stream has finished moving. Together they outlast any handover or
+/// merge. After the last check, the probe goes to the latest session with that address.
 const ROUNDS_MAX: usize = 150;
 
 impl Presence {
@@ -41,7 +41,6 @@ impl Presence {
         WAITING_PROBES_MAX - self.waiting_probes.available_permits()
     }
 
-    /// The rows of all sessions with this full JID.
     pub(in crate::presence) fn rows_of(&self, jid: &FullJid) -> SessionEntries {
         let table = &self.modules.cluster.tables().sessions;
         let mut entries = table.find_reachable(jid.as_jid().bare_str());
@@ -68,9 +67,9 @@ impl Presence {
                 && self.rows_of(&session.jid).len() > 1
     }
 
-    /// Sends the unavailable presence `farewell` of an ended session, when this node has just come back and
-    /// does not know the other nodes' sessions yet. If the client has continued at another node, `recipients`
-    /// get the presence of that session instead.
+    /// Used if a session ends just after this node has come back, before it knows the other nodes' sessions.
+    /// Waits for those, and then sends the unavailable presence `farewell` to `recipients`. If the client has
+    /// continued at another node, they get the presence of that session instead.
     pub(in crate::presence) fn end_unless_moved(
         &self,
         jid: &FullJid,
@@ -82,17 +81,17 @@ impl Presence {
             this.modules.cluster.barrier().await;
             if !this.is_available(&jid) {
                 this.announce_end(&jid.bare(), &farewell, recipients.clone());
-                // the client may be logging in again, and its new presence may overtake the unavailable one
+                // a new login's presence may overtake `farewell`, so the current presence is sent once more
                 this.modules.cluster.barrier().await;
             }
             this.show_after_move(&jid, recipients);
         });
     }
 
-    /// Returns a guard for broadcast presence that follows a message through the home node of `to`. The
-    /// presence can wait there, and its recipients do not learn which node has sent it, so it may arrive
-    /// outdated. If another session has the sender's address when the guard is dropped, `to` gets the
-    /// sender's current presence.
+    /// Broadcast presence that follows a message through the home node of `to` can wait there, and arrive
+    /// outdated. The recipient's node cannot detect that, because it does not learn which node has sent it.
+    /// So drop the returned guard when the presence has arrived. If another session has the sender's address
+    /// by then, `to` gets the current presence.
     pub(in crate::presence) fn check_on_arrival(&self, broadcast: &Stanza, to: &Jid) -> Transit {
         let Some(jid) = broadcast.from.as_ref().and_then(Jid::to_full) else {
             return Transit::default();
@@ -122,12 +121,12 @@ impl Presence {
         })
     }
 
-    /// Repeats the check of [`Self::check_on_arrival`] on the recipient's home node, because `node`, which
-    /// has sent `stanza`, may be lost before its own check. Presence from the sender's current session is not
-    /// corrected, because it may be directed presence.
+    /// Runs on the recipient's home node when presence from `node` passes through. Does the same check as
+    /// [`Self::check_on_arrival`], because `node` may be lost before it checks. Presence from the sender's
+    /// current session is not corrected, because it may be directed presence.
     ///
-    /// Sessions of the recipient that this node does not know yet miss `stanza`, although `node` may have
-    /// answered their probes with older presence. They get the changed presence afterwards.
+    /// The recipient may also have new sessions that this node does not know yet. These miss `stanza`, and
+    /// may have got older presence by a probe. So the check sends them the current presence.
     pub(crate) fn check_passing(&self, node: NodeId, stanza: &Stanza) -> Transit {
         let farewell = match stanza.kind {
             Kind::Presence(PresenceType::Unavailable) => Some(stanza.clone()),
@@ -140,8 +139,8 @@ impl Presence {
         let reached = Vec::from_iter(self.available_rows(&to).iter().map(session_ref));
         self.after_arrival(move |this| async move {
             this.modules.cluster.barrier().await;
-            // If the sender is available at another node, its unavailable presence is outdated, and is
-            // undone. But if it marks the end of a subscription, it can come from any node, and must stay.
+            // Unavailable presence is outdated if the sender is available at another node, and a probe undoes
+            // it. The exception is the end of a subscription: that presence is valid from any node.
             let shown =
                 empty_presence(PresenceType::Available, jid.clone().into(), Some(to.clone()));
             if farewell.is_some()
@@ -158,7 +157,7 @@ impl Presence {
                     let farewell = Stanza { to: Some(viewer.clone()), ..farewell };
                     this.router.route_with(farewell, RouteContext::default());
                 }
-                // probes after unavailable presence too: the presence of a new login may have overtaken it
+                // needed after `farewell` too, which may have arrived behind the presence of a new login
                 this.probe_after_move(&jid, vec![viewer]);
             }
         })
@@ -186,7 +185,7 @@ impl Presence {
         Transit::of(guard)
     }
 
-    /// Calls [`Self::probe_after_move`] for those of `accounts` that are online or at other domains.
+    /// Once `jid` has only one session, sends its presence to `accounts`, except to offline local ones.
     pub(in crate::presence) fn show_after_move(&self, jid: &FullJid, mut accounts: Vec<BareJid>) {
         accounts.retain(|one| !self.modules.serves(one.domain()) || self.modules.is_online(one));
         self.probe_after_move(jid, accounts.into_iter().map(Jid::from).collect());

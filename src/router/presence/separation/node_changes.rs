@@ -32,8 +32,8 @@ type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 const UNANNOUNCED_MAX: usize = 256;
 
 impl Presence {
-    /// Asks a node that has become a member for the presence of its sessions. This node's sessions
-    /// have not seen them yet, or were told that they are offline.
+    /// Asks a new member for the presence of its sessions. The clients of this node have either never seen
+    /// these sessions, or were told that they are offline.
     pub(crate) fn meet_node(&self, node: NodeId) {
         self.ask_for_presence(node);
         // the new member may be a silent node that has restarted, so its earlier sessions have ended
@@ -44,8 +44,8 @@ impl Presence {
         }
     }
 
-    /// Asks `node`, which had given this node up for the past `time`, for the presence that it has not sent
-    /// meanwhile. Does nothing if this node had lost `node` too, because [`Self::meet_node`] asks then.
+    /// `node` had given this node up for the past `time`, and has sent it no presence. Asks for that
+    /// presence. If this node had lost `node` too, [`Self::meet_node`] asks instead.
     pub(crate) fn catch_up_with(&self, node: NodeId, time: Duration) {
         let is_due = self.asked_at.lock().get(&node).is_some_and(|at| at.elapsed() > time);
         if is_due && self.router.node_changes.is_known(node) {
@@ -101,8 +101,8 @@ impl Presence {
         self.modules.unread.keep_farewells_for(&self.modules.sessions.all_local(), farewells);
     }
 
-    /// Removes from an adopted session's queue the unavailable presence that its node has generated because
-    /// of a split. To be called in a merge, before the queue goes to the session that the client has used.
+    /// In a split, the adopting node reports the other side's sessions as unavailable. This removes such
+    /// presence from an adopted session's queue. Call it in a merge, before the winner gets the queue.
     pub fn drop_outdated(
         &self,
         session: &BoundSession,
@@ -115,7 +115,7 @@ impl Presence {
         self.router.services().for_each(|service| service.take_doubtful_presence(session, queue));
     }
 
-    /// Whether a stanza is unavailable presence of a session that is available.
+    /// Whether `stanza` reports a session as unavailable, although the session table shows it as available.
     fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
         if !StanzaClass::of(stanza).is_presence() {
             return false;
@@ -157,8 +157,8 @@ impl Presence {
         let unavailable: BTreeSet<FullJid> = by_roster.chain(directed.cloned()).collect_set();
         for jid in unavailable {
             directed_from.remove(&jid);
-            // the loss of a session is reported only once, even if its node comes back and is lost
-            // again before the session's presence arrives
+            // `lost_sessions` prevents a second report, if the node of `jid` comes back and is lost again
+            // before this client has seen `jid` as available
             let to = Some(session.jid.bare().into());
             let stanza = empty_presence(PresenceType::Unavailable, jid.clone().into(), to);
             if !self.is_available(&jid)

@@ -8,8 +8,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
-/// How long a change of presence is remembered at least. Catching up looks back to before a split began, and
-/// this time must cover that margin.
+/// Minimum time for which a change of presence is remembered. Catching up also asks for the changes from
+/// shortly before a split, and these must still be there.
 pub(in crate::presence) const KEPT_TIME_MIN: Duration = Duration::from_secs(15);
 
 /// Maximum size of the recorded changes of presence. Further ones are dropped, and the record then counts as
@@ -19,12 +19,15 @@ const BYTES_MAX: usize = 8 << 20;
 /// Maximum number of losses of nodes that are remembered. The oldest are forgotten.
 const LOSSES_MAX: usize = 1_024;
 
-/// A recorded change of presence: the sender, and optionally a recipient that may have lost the right to see
-/// it. If both are the same session, it records a merge of that session. A sender at another domain is always
-/// recorded with the recipient: by its full JID if it became unavailable, else by its bare JID.
+/// A recorded change of presence, in one of these forms:
+/// - `(from, None)`: the presence of `from` has changed.
+/// - `(from, Some(to))`: `to` may have lost the right to see `from`.
+/// - `(session, Some(session))`: the session was merged.
+///
+/// A sender at another domain always comes with `to`. It is a full JID if it became unavailable, else bare.
 pub(in crate::presence) type Note = (Jid, Option<Jid>);
 
-/// When this node has last seen the presence of each address change.
+/// For each address, the time at which this node last saw its presence change.
 pub(in crate::presence) type ChangeTimes = BTreeMap<Jid, Instant>;
 
 /// The changes of presence that one node has recorded in a recent period.
@@ -50,8 +53,8 @@ pub(in crate::presence) struct RecentPresence {
     pub(in crate::presence) client_left_at: Option<Instant>,
 }
 
-/// If the nodes' records in `all` show that just one node was away, had no clients, and is back, returns the
-/// other nodes. These then had all clients, and a copy of each room.
+/// Detects a harmless split from the nodes' records: just one node was away, it had no clients, and it is
+/// back. Returns the other nodes, which had all clients and a copy of each room.
 pub(super) fn side_of_all_clients(all: &[(NodeId, Notes)]) -> Option<Vec<NodeId>> {
     let losses =
         || all.iter().flat_map(|(node, notes)| notes.lost.iter().map(move |lost| [*node, *lost]));
@@ -97,7 +100,7 @@ impl RecentPresence {
         self.complete_since = now;
     }
 
-    /// Records a change of presence. Also prunes old ones, unless catching up may need them (`are_needed`).
+    /// Records a change of presence. Also forgets old changes, unless `are_needed` for catching up.
     pub(in crate::presence) fn insert(&mut self, note: Note, now: Instant, are_needed: bool) {
         if !are_needed && now.duration_since(self.pruned_at) >= KEPT_TIME_MIN {
             self.prune(now);
@@ -112,7 +115,7 @@ impl RecentPresence {
         }
     }
 
-    /// Forgets the changes that were already old at the previous call, so that a standstill expires none.
+    /// Forgets old changes. Their age is measured at the previous call, so that they survive a standstill.
     fn prune(&mut self, now: Instant) {
         let previous = std::mem::replace(&mut self.pruned_at, now);
         let Some(oldest) = previous.checked_sub(KEPT_TIME_MIN) else { return };

@@ -1,7 +1,7 @@
-//! Remembers which contacts have got the presence of a session. A contact can lose its right to that presence
-//! on the other side of a split, or before the session's node reads the change. The sessions whose presence
-//! the contact has got then send it unavailable presence. The account's other sessions send nothing, because
-//! that would reveal their resources to the contact.
+//! Remembers which contacts have got a session's presence. A contact can lose the right to see it without the
+//! session's node knowing: on the other side of a split, or before the change arrives. When the node finds
+//! out, each session that the contact has seen sends it unavailable presence. The account's other sessions
+//! send nothing, because that would reveal their resources.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,8 +25,8 @@ use crate::im::presence::empty_presence;
 use crate::presence::Presence;
 use crate::route_context::RouteContext;
 
-/// Tells a node that a contact has lost the right to an account's presence, so that the sessions there send
-/// it unavailable presence. Only a session's own node knows the presence sent so far, and can keep the order.
+/// Tells a node that a contact may no longer see an account's presence. The node then sends unavailable
+/// presence for its own sessions. Only that node knows what they have sent so far, and can keep the order.
 const HIDE: Service<EndOfRight, ()> =
     Service::new(239, "end of the right to presence", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable();
@@ -35,8 +35,8 @@ fn key_of(viewer: &Jid) -> u64 {
     stable_hash(viewer.bare_str().as_bytes())
 }
 
-/// Forgets that contacts see `session`, if one of `nodes` has already sent them its unavailable presence.
-/// Call this only if all clients were within reach of `nodes`, so that none has missed that stanza.
+/// Removes the viewers of `session` to which one of `nodes` has sent its unavailable presence. Call this only
+/// if `nodes` could reach all clients, so that the presence is sure to have arrived.
 pub(super) fn forget_told_viewers(session: &BoundSession, nodes: &[NodeId]) {
     let mut sent = session.sent_presence();
     for (key, sender) in std::mem::take(&mut sent.told_viewers) {
@@ -105,8 +105,7 @@ impl Presence {
             if entries.iter().any(|entry| entry.owner == node.id) {
                 nodes.push(node.clone());
             } else if node.id != members.me() {
-                // also tells nodes where the account has no session: it may log in there before the change of
-                // its roster arrives
+                // the account has no session there, but may log in before that node has the changed roster
                 cluster.send_notice(HIDE, node.id, &end);
             }
         }
@@ -143,12 +142,13 @@ impl Presence {
         for session in self.router.resumption.sessions_here(end.account.as_str()) {
             let has_moved = session.row().flags & CONTINUED != 0;
             if has_moved || end.earlier.contains(session.jid.as_jid()) {
-                // the home node has sent unavailable presence for this session; another one is needed only if
-                // the session has sent available presence since the change
+                // The home node has already sent unavailable presence for this session. That is enough,
+                // unless the session has sent available presence since the contact lost its right.
                 let mut sent = session.sent_presence();
                 if sent.shown_at.is_none_or(|at| at.elapsed() > age) {
                     let key = key_of(&end.viewer);
-                    // only a local account counts as informed: presence for another server may pass any node
+                    // Only local accounts are recorded as told. Presence for another server may leave through
+                    // any node, so it may have been lost in a split.
                     let is_account =
                         end.viewer.resource().is_none() && self.modules.serves(end.viewer.domain());
                     if !has_moved && is_account && sent.viewers.contains(&key) {
