@@ -284,8 +284,8 @@ impl Replicated for MucService {
             self.carry_out_step(&name, RoomStep { is_one_sided: true, ..step }).await;
         }
         let mut unconfirmed = self.roll_call.unconfirmed_sessions(&name);
-        // A roll call treats a session that is not in the session table as having left. While a node is about
-        // to join, such sessions are skipped: the next check might find that they are only lost.
+        // `call_roll` removes an occupant whose session is not in the session table. While another node is
+        // about to join the cluster, such occupants are left for the next check, which knows more.
         unconfirmed.retain(|jid| !has_awaited || !self.roll_call.sessions_with(jid).is_empty());
         self.roll_call.call_roll(&name, unconfirmed);
         // unloads an idle room, which might have been loaded only because a node reported a copy

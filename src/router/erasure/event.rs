@@ -85,8 +85,8 @@ impl Heard {
                     && micros < *before_micros
                     && is_with(copy, with)
             }),
-            // A chat message whose time is unknown is not deleted. It might belong to a new account of the
-            // same name, because the old account's removal can be announced again later.
+            // A chat message whose time is unknown is not deleted. This erasure can be repeated after the
+            // name was registered again, and only the time tells the new account's messages from the old.
             Scope::Owner => each(&|copy| copy.is_of_room || copy.micros.is_some()),
         }
     }

@@ -176,7 +176,7 @@ impl Filtering {
         None
     }
 
-    /// Passes on one sender's stanzas as the filter decides about them. Ends when none is left (`release`).
+    /// Passes on each of one sender's stanzas when the filter's verdict arrives. Ends when no stanza is left.
     async fn serve_sender(
         self: Arc<Self>,
         from: Jid,

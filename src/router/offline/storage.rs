@@ -277,7 +277,7 @@ impl OfflineMessages {
         }
     }
 
-    /// Whether the sender is a connected client, or a command or an application of this server.
+    /// Whether `stanza` comes from a connected client of this server, an operator's command or the HTTP API.
     fn is_sender_there(&self, stanza: &Stanza) -> bool {
         let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
         let Some(from) = from else { return false };
