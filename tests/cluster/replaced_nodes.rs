@@ -116,6 +116,24 @@ fn replaced_node_that_is_killed_goes_on_with_its_hand_over_at_the_next_start() {
     expect_hand_over(site);
 }
 
+#[test]
+fn removal_of_an_account_that_only_the_replaced_process_has_holds() {
+    simulated!();
+    let (mut nodes, _juliet, _) = replace_isolated_node();
+    let removals = [("paris", 0), ("mercutio", NEW)];
+    for (user, at) in removals {
+        nodes.list[OLD].jabiru(&["ctl", "register", user, "localhost", "secret"], "");
+        assert!(Raw::direct(&nodes.list[OLD]).can_log_in(user, "secret"));
+        nodes.list[at].jabiru(&["ctl", "unregister", user, "localhost"], "");
+    }
+    network::heal_all();
+    assert_eq!(nodes.list[OLD].wait(), Some(1));
+    nodes.wait_until_all_agree();
+    for (user, at) in removals {
+        assert!(!Raw::direct(&nodes.list[at]).can_log_in(user, "secret"), "{user}");
+    }
+}
+
 /// With real ports and locks of files, which the second start within the process needs again.
 #[test]
 fn real_process_that_was_replaced_while_it_was_frozen_hands_over_and_exits() {

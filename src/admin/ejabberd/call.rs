@@ -8,7 +8,7 @@ use jabiru_features::operator::ActionError;
 use jabiru_features::operator::scope::Scope;
 use jabiru_router::extension::Modules;
 use jabiru_store::change::{ChangeError, DurableChange, Precondition};
-use jabiru_store::copies::absent_nodes;
+use jabiru_store::copies::{absent_nodes, other_nodes};
 use jabiru_store::nodes::readiness::wait_until_joined;
 use jabiru_store::schema::TableSchema;
 use jabiru_util::units::Span;
@@ -178,8 +178,12 @@ impl Call {
         let is_new = !durable.is_in_database()
             && cluster.members().iter().all(|member| member.state == NodeState::Joining)
             && absent_nodes(cluster).is_empty();
+        // a replaced process may still serve while it is cut off, although no node's name is absent
+        let must_remove = !object.removals.is_empty()
+            && !durable.is_in_database()
+            && !other_nodes(cluster).is_empty();
         let done = change().await?;
-        if done.is_some() || !is_new && had_all && durable.has_all_changes() {
+        if done.is_some() || !is_new && !must_remove && had_all && durable.has_all_changes() {
             return Ok(done);
         }
         if is_new {
@@ -194,7 +198,7 @@ impl Call {
         }
         let unasked = durable.ask_all_nodes(object.owner, object.tables).await;
         let done = change().await?;
-        if done.is_some() || unasked.is_empty() {
+        if done.is_some() || !must_remove && unasked.is_empty() {
             return Ok(done);
         }
         if object.removals.is_empty() {
