@@ -1491,6 +1491,11 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
     (1..=400).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
     phone.read_until("word 400.");
     phone.acknowledge();
+    // without a split, the next messages would then displace the ids of the first ones
+    sleep(Duration::from_secs(11));
+    (401..=600).for_each(|number| send_numbered(&mut juliet, ROMEO, number));
+    phone.read_until("word 600.");
+    phone.acknowledge();
     sleep(GAP);
     nodes.list[own].kill();
     resume(&mut phone, &nodes, home);
@@ -1498,9 +1503,9 @@ fn adopted_session_knows_all_messages_that_it_has_got_during_a_split() {
     wait_for("a round has ended", || {
         nodes.list.iter().any(|it| it.log().contains("have caught up"))
     });
-    send_numbered(&mut juliet, ROMEO, 401);
-    phone.read_until("word 401.");
-    assert_eq!(message_numbers(&phone.received), [401]);
+    send_numbered(&mut juliet, ROMEO, 601);
+    phone.read_until("word 601.");
+    assert_eq!(message_numbers(&phone.received), [601]);
 }
 
 /// Like [`start`], with the backup node of Romeo's sessions on his home node in the second place.
