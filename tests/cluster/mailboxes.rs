@@ -447,6 +447,23 @@ fn texts_for_a_silent_phone_wait_after_the_kill_of_all_nodes() {
 }
 
 #[test]
+fn text_for_a_phone_that_has_just_lost_its_connection_survives_the_kill_of_all_nodes() {
+    simulated!();
+    let mut nodes = start(2, 2);
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost", 1);
+    phone.read_until("word 1.");
+    drop(phone);
+    // virtual time, in which the session falls asleep
+    thread::sleep(Duration::from_secs(2));
+    nodes.list.iter_mut().for_each(Node::kill);
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    // this client reads no archive
+    fetch(&nodes.list[0], 1..=1);
+}
+
+#[test]
 fn unacknowledged_text_survives_the_node_of_its_session_without_archives() {
     simulated!();
     let (mut nodes, mut phone) = start_without_archives();

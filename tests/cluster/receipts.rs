@@ -156,10 +156,14 @@ fn text_that_no_archive_has_waits_for_no_silent_phone_and_outlives_both_of_its_n
     let mut nodes = Nodes::start_with(3, "");
     nodes.account("romeo", "r0m30");
     nodes.account("juliet", "jul13t");
-    let _phone = ResumableClient::online(&nodes, own, "phone");
-    let mut juliet = with_acks(juliet(&nodes, other));
+    let mut phone = ResumableClient::online(&nodes, own, "phone");
     // virtual time, in which all nodes learn of the phone's presence
     sleep(Duration::from_secs(1));
+    // if an acknowledgement were overdue already, the mailbox would take the text at once
+    phone.raw.send(b"<iq type='get' id='p' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+    phone.read_until("id='p'");
+    phone.acknowledge();
+    let mut juliet = with_acks(juliet(&nodes, other));
 
     let begin = Instant::now();
     let content = "<body>secret</body><no-permanent-store xmlns='urn:xmpp:hints'/>";

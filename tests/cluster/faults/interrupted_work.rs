@@ -233,6 +233,34 @@ fn roster_push_outlives_the_node_that_was_storing_the_change() {
     expect(&mut laptop, "nurse@localhost");
 }
 
+/// With a third node, the next home node would also wait for a comparison of their rows.
+#[test]
+fn next_home_node_replaces_an_item_that_it_is_still_writing() {
+    simulated!();
+    let (_network, mut nodes) = start_nodes(2);
+    let names = [0, 1].map(|at| nodes.list[at].name.parse::<NodeName>().expect("a name"));
+    let home = usize::from(home_node(ROMEO.as_bytes(), &names) == names.last());
+    let next = 1 - home;
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, next, "phone");
+    let publish = |id: &str| {
+        let item = format!("<item id='{id}'><entry xmlns='urn:example'/></item>");
+        pubsub_set(id, ROMEO, &format!("<publish node='diary'>{item}</publish>"))
+    };
+    disk::set_sync_time(&nodes.list[next].folder, 2 * GAP);
+    laptop.raw.send(publish("old").as_bytes());
+    sleep(GAP / 10);
+    nodes.list[home].kill();
+    wait_for("the loss is noticed", || nodes.list[next].log().contains("node gone"));
+    phone.raw.send(publish("new").as_bytes());
+    expect(&mut phone, "id='new'");
+    let items = format!("<pubsub xmlns='{PUBSUB}'><items node='diary'/></pubsub>");
+    phone.raw.send(format!("<iq type='get' id='get'>{items}</iq>").as_bytes());
+    expect(&mut phone, "</items></pubsub>");
+    let (_, answer) = phone.received.split_once("id='get'").expect("an answer");
+    assert!(answer.contains("id='new'") && !answer.contains("id='old'"), "{answer}");
+}
+
 #[test]
 fn resumed_session_stays_in_a_room_whose_node_thaws() {
     simulated!(0..2);
@@ -330,6 +358,30 @@ fn resent_request_reaches_a_session_once() {
         send_numbered(&mut phone.raw, JULIET, 1);
         assert_eq!(juliet.read_until("word 1.").matches("<ring").count(), 1);
     });
+}
+
+#[test]
+fn resent_roster_set_does_not_undo_a_later_one_of_another_device() {
+    simulated!();
+    let (network, mut nodes, [home, other, killed]) = start(ROMEO, "");
+    let set = |name: &str| ROSTER_SET.replace("'/>", &format!("' name='{name}'/>"));
+    let mut laptop = device(&nodes, home, "laptop");
+    let mut phone = device(&nodes, killed, "phone");
+    // a status is counted when all nodes have it, and so is what follows it
+    network.cut(killed, other);
+    let stanzas = format!("{STATUS}{}", set("friend"));
+    phone.raw.send(stanzas.as_bytes());
+    expect(&mut laptop, "name='friend'");
+    nodes.list[killed].kill();
+    laptop.raw.send(set("foe").as_bytes());
+    expect(&mut laptop, "name='foe'");
+    assert_eq!(attribute(&phone.resume(&nodes, home), " h"), LOGIN_STANZAS.to_string());
+    phone.raw.send(stanzas.as_bytes());
+    phone.raw.send(b"<iq type='get' id='last'><query xmlns='jabber:iq:roster'/></iq>");
+    expect(&mut phone, "id='last'");
+    let (_, answer) = phone.received.split_once("id='last'").expect("an answer");
+    let roster = phone.raw.read_more_until(answer.to_owned(), "</iq>");
+    assert!(roster.contains("name='foe'"), "{roster}");
 }
 
 #[test]
@@ -853,6 +905,25 @@ fn change_of_a_subscription_reaches_both_rosters_although_no_client_repeats_it()
     expect(&mut phone, &format!("subscription='{own}'"));
     let push = format!("subscription='{theirs}'");
     assert!(juliet.read_until(&push).contains(&push));
+}
+
+#[test]
+fn removal_of_an_account_ends_its_subscriptions_although_its_home_node_is_killed() {
+    simulated!();
+    let (_network, mut nodes, [home, other, _]) = start(ROMEO, "");
+    let add = ["roster", ROMEO, "add", "juliet@localhost", "--subscription", "both"];
+    nodes.list[other].jabiru(&add, "");
+    let mut juliet = contact(&nodes, other);
+    let mut romeo = Raw::direct(&nodes.list[home]);
+    romeo.bind("romeo", "r0m30", "phone");
+    // each node also searches for unfinished removals a second after its start
+    sleep(Duration::from_secs(3));
+    nodes.list.iter().for_each(|node| disk::set_sync_time(&node.folder, 2 * GAP));
+    romeo.send(b"<iq type='set' id='r'><query xmlns='jabber:iq:register'><remove/></query></iq>");
+    sleep(GAP);
+    nodes.list[home].kill();
+    let push = "subscription='none'";
+    assert!(juliet.read_until(push).contains(push));
 }
 
 pub(super) fn cut_off(network: &TestNetwork, alone: usize, others: &[usize]) {

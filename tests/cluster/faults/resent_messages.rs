@@ -257,6 +257,29 @@ fn query_stamps_an_overtaken_message_with_the_time_in_its_id() {
     assert_eq!(date::parse(&attribute(result, " stamp")), Some(micros / 1_000 * 1_000), "{page}");
 }
 
+#[test]
+fn time_in_an_id_is_not_before_that_of_a_resent_message_from_a_clock_that_is_ahead() {
+    simulated!();
+    let mut nodes = Nodes::start(3);
+    let [from, to] = [0, 1].map(|at| users_at_home(&nodes, 1).remove(at));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let mut reader = log_in(&nodes.list[1], &to);
+    let mut writer = log_in(&nodes.list[0], &from);
+    nodes.list[0].process().shift_clock(700);
+    writer.send(chat(&to, UUID, "first").as_bytes());
+    let first = reader.read_until("</message>");
+    nodes.list[0].kill();
+    let mut writer = log_in_after_failed_resumption(&nodes.list[2], &from);
+    writer.send((chat(&to, UUID, "first") + &chat(&to, "2", "second")).as_bytes());
+    let second = reader.read_until("</message>");
+    assert_eq!(texts(&second), ["second"]);
+    let [first, second] = [first, second].map(|message| {
+        attribute(message.rsplit("<stanza-id").next().expect("an id"), " id")[..16].to_owned()
+    });
+    assert!(first <= second, "the ids have the times {first} and {second}");
+}
+
 /// The former home node may have delivered it under that id. With that node, the only right clock is lost.
 #[test]
 fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
