@@ -80,6 +80,16 @@ fn count_does_not_go_back_if_a_stream_has_moved_before_its_copy_was_missed() {
 }
 
 #[test]
+fn count_does_not_go_back_if_a_stanza_is_sent_before_the_backup_node_is_missed() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    cut_off(&hosts, backup, &[own, third]);
+    raise_count(&mut phone);
+    wait_for_adoption(&nodes, backup);
+    assert_eq!(ask_briefly(&mut phone, &nodes, backup), "failed");
+}
+
+#[test]
 fn client_that_has_sent_nothing_is_told_the_same_count_on_both_sides() {
     simulated!();
     let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();

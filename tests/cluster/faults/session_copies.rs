@@ -748,6 +748,146 @@ fn results_come_once_if_a_handover_breaks_off() {
     expect_each_result_once(&mut phone, last);
 }
 
+/// The results for the former session take a slow link to its successor.
+#[test]
+fn results_keep_their_order_during_a_handover() {
+    simulated!();
+    const LAST: usize = 60;
+    let (hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    network::set_delay(hosts.host(own).into(), hosts.host(other).into(), 10 * HOP);
+    ask_to_resume_after(&nodes, other, &mut phone, |_| ());
+    for number in 1..=LAST {
+        send_result(&mut juliet, number);
+        sleep(HOP);
+    }
+    expect_results_in_order(&mut phone, LAST);
+}
+
+fn expect_results_in_order(phone: &mut ResumableClient, last: usize) {
+    let place = |number: usize| {
+        let id = format!("id='r{number}'");
+        phone.read_until(&id);
+        phone.received.find(&id)
+    };
+    let places = Vec::from_iter((1..=last).map(place));
+    assert!(places.is_sorted(), "{}", phone.received);
+}
+
+/// Only the adopted session has the first result. The second comes just after the nodes have met again.
+#[test]
+fn new_result_does_not_pass_the_queue_of_an_adopted_session() {
+    simulated!(0..4);
+    let (hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let mut far = juliet(&nodes, home);
+    let mut near = Raw::direct(&nodes.list[own]);
+    near.bind("juliet", "jul13t", "garden");
+    let mut phone = device(&nodes, own, "phone");
+    cut_off(&hosts, own, &[home, other]);
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    nodes.wait_until_those_agree(&[own]);
+    send_result(&mut far, 1);
+    sleep(4 * GAP);
+    let count_joins = || nodes.list[own].log().matches("node joined").count();
+    let (joins, begin) = (count_joins(), Instant::now());
+    (0..3).for_each(|at| hosts.heal(at));
+    slow_down(&hosts);
+    while count_joins() == joins {
+        assert!(begin.elapsed() < Duration::from_secs(60), "the nodes do not meet");
+        sleep(HOP / 5);
+    }
+    sleep(HOP * seed() as u32);
+    send_result(&mut near, 2);
+    expect_results_in_order(&mut phone, 2);
+}
+
+/// No archive has a headline, so only the merge can bring it before the adopted session is given up.
+#[test]
+fn thawed_session_gets_the_queue_of_its_adopted_session_at_once() {
+    simulated!();
+    let (_hosts, nodes, [home, own, _]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, home);
+    let mut phone = device(&nodes, own, "phone");
+    nodes.list[own].signal("-STOP");
+    wait_for("it is adopted", || nodes.list[home].log().contains("adopted sessions"));
+    send_headline(&mut juliet, 1);
+    sleep(GAP);
+    nodes.list[own].signal("-CONT");
+    let thawed = Instant::now();
+    phone.read_until("word 1.");
+    assert!(thawed.elapsed() < Duration::from_secs(3), "{:?}", thawed.elapsed());
+}
+
+/// The home node is lost, so each other node keeps the messages of its own sender, and passes them on together.
+#[test]
+fn adopted_session_gets_the_messages_of_two_nodes_in_their_order() {
+    simulated!(0..2);
+    const LAST: usize = 6;
+    let (_hosts, mut nodes, [lost, second, other]) = start(ROMEO, "");
+    let mut senders = [second, other].map(|at| {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        raw.bind("juliet", "jul13t", &format!("at{at}"));
+        raw
+    });
+    let mut phone = device(&nodes, lost, "phone");
+    nodes.list[lost].signal("-STOP");
+    for number in 1..=LAST {
+        send_numbered(&mut senders[number % 2], &format!("{ROMEO}/phone"), number);
+        sleep(HOP);
+    }
+    nodes.list[lost].kill();
+    if seed() % 2 == 1 {
+        // the client asks for no session ahead of the others
+        sleep(4 * GAP);
+    }
+    resume(&mut phone, &nodes, other);
+    (1..=LAST).for_each(|number| phone.read_until(&format!("word {number}.")));
+    assert_eq!(message_numbers(&phone.received), Vec::from_iter(1..=LAST));
+}
+
+/// The phone sends the room nothing after it has moved.
+#[test]
+fn occupant_leaves_its_room_if_a_new_login_replaces_its_moved_session() {
+    simulated!();
+    let (_hosts, nodes, [home, own, other]) = start(ROMEO, "");
+    let room = room_at(&nodes, home);
+    let mut juliet = juliet(&nodes, home);
+    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = device(&nodes, own, "phone");
+    phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    resume(&mut phone, &nodes, other);
+    sleep(4 * GAP);
+    let _again = device(&nodes, other, "phone");
+    let received = juliet.read_until("role='none'");
+    assert!(received.contains("role='none'"), "{received}");
+}
+
+/// The backup node keeps no copy from before its freeze, in which the first message was unacknowledged.
+#[test]
+fn delivered_message_does_not_come_again_from_a_thawed_backup_node() {
+    simulated!();
+    let (_hosts, mut nodes, [backup, own, other]) = start(ROMEO, "");
+    let mut juliet = juliet(&nodes, other);
+    let mut phone = device(&nodes, own, "phone");
+    send_numbered(&mut juliet, ROMEO, 1);
+    phone.read_until("word 1.");
+    sleep(GAP);
+    nodes.list[backup].signal("-STOP");
+    phone.read_until("id='backup'");
+    phone.acknowledge();
+    phone.raw.send(b"</stream:stream>");
+    phone.raw.read_until_closed();
+    nodes.list[backup].signal("-CONT");
+    nodes.wait_until_all_agree();
+    sleep(10 * GAP);
+    nodes.list[own].kill();
+    sleep(10 * GAP);
+    assert_eq!(message_numbers(&log_in_again(&nodes.list[other], &mut juliet, 2)), [2]);
+}
+
 /// The request waits at the first node of the stream, which does not reach the room's node.
 #[test]
 fn open_request_gets_an_error_if_its_node_is_lost_after_a_resumption() {
