@@ -11,14 +11,14 @@ use rand::{random, random_range};
 use super::delay::Delay;
 use super::interrupted_work::{self, GAP, ROMEO, device, send_words, unavailable_device};
 use super::net::TestNetwork;
-use super::rooms::room_with_home_nodes;
+use super::rooms::{open_room_without_archive, room_with_home_nodes};
 use super::run_alone;
 use super::session_copies::start_four;
 use super::shared_rooms::{Homes, SharedRooms, WATCH_TIME};
 use super::splits::{LONG_SPLIT_TIME, cut_in_half, heal_between, reunite, split_in_half};
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
-use crate::support::crowds::{enter_room, open_room};
+use crate::support::crowds::enter_room;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     MovingClient, ResumableClient, SM, check_quick_moves, juliet, message_numbers, send_numbered,
@@ -583,7 +583,8 @@ fn check_lost_adoption_at_a_third_node(is_in_room: bool) {
     let mut juliet = juliet(&nodes, other);
     let [mut phone, _laptop] = split_off_adoption(&hosts, &nodes, places);
     let room = room_with_home_nodes([other], &nodes, "hall");
-    juliet.send((enter_room(&room, "Juliet") + &open_room(&room)).as_bytes());
+    let open = open_room_without_archive(&room);
+    juliet.send((enter_room(&room, "Juliet") + &open).as_bytes());
     juliet.read_until("id='open'");
     phone.raw.send(enter_room(&room, "Romeo").as_bytes());
     phone.read_until("<subject");
@@ -600,7 +601,7 @@ fn messages_of_a_third_node_for_a_lost_adoption_reach_the_original_session() {
     check_lost_adoption_at_a_third_node(false);
 }
 
-/// The phone reads no archive.
+/// The room has no archive, so catching up cannot bring the messages.
 #[test]
 fn room_messages_for_a_lost_adoption_reach_the_original_session() {
     simulated!(0..2);

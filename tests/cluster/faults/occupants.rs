@@ -838,6 +838,7 @@ fn room_takes_no_more_messages_than_its_next_node_can_archive() {
     });
 }
 
+/// For odd seeds, the sender is at the node that dies, so that no node repeats the messages.
 #[test]
 fn room_archives_the_messages_of_a_node_that_dies_while_its_backup_node_is_frozen() {
     simulated!(0..2);
@@ -845,11 +846,12 @@ fn room_archives_the_messages_of_a_node_that_dies_while_its_backup_node_is_froze
         let mut site = Site::start();
         let rooms = [site.rooms[0].clone()];
         let mut ann = site.enter("ann", 0, &rooms);
+        let mut cyd = site.enter_with("", "cyd", if seed() % 2 == 1 { 2 } else { 0 }, &rooms);
         site.nodes.wait_until_all_agree();
         disk::hang_syncs("/", true);
         // the first ones fill the batches that the other nodes get
         for number in 0..40 {
-            ann.say(&rooms[0], &format!("slow {number}."));
+            cyd.say(&rooms[0], &format!("slow {number}."));
             ann.wait_for(&format!("slow {number}."));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -867,6 +869,33 @@ fn room_archives_the_messages_of_a_node_that_dies_while_its_backup_node_is_froze
             bob.received.matches("<result ").count() == 40
         });
     });
+}
+
+/// The node n0 has numbered the messages of an earlier room of this name, which n2 has destroyed.
+#[test]
+fn archive_has_the_right_count_when_a_recreated_room_returns_to_a_node() {
+    simulated!();
+    let mut site = Site::start();
+    let rooms = [site.rooms[0].clone()];
+    let room = &rooms[0];
+    let say_and_expect_count = |client: &mut Client, count: usize| {
+        client.received.clear();
+        client.say(room, "word");
+        let page = "<set xmlns='http://jabber.org/protocol/rsm'><max>0</max></set>";
+        client.ask(room, "set", &format!("<query xmlns='urn:xmpp:mam:2'>{page}</query>"));
+        assert!(client.received.contains(&format!("<count>{count}<")), "{}", client.received);
+    };
+    site.nodes.list[2].stop();
+    let mut ann = site.enter_with("", "ann", 1, &rooms);
+    (1..=3).for_each(|count| say_and_expect_count(&mut ann, count));
+    site.nodes.list[2].start();
+    site.nodes.wait_until_all_agree();
+    ann.ask(room, "set", &format!("<query xmlns='{MUC}#owner'><destroy/></query>"));
+
+    let mut ann = site.enter_with("", "ann", 1, &rooms);
+    say_and_expect_count(&mut ann, 1);
+    site.nodes.list[2].stop();
+    say_and_expect_count(&mut ann, 2);
 }
 
 #[test]

@@ -9,10 +9,10 @@ use jabiru::cluster::node::NodeName;
 use jabiru_simulator::{seed, simulated};
 
 use super::delay::Delay;
-use super::interrupted_work::{GAP, device, send_words};
+use super::interrupted_work::{GAP, cut_off, device, send_words, start_nodes};
 use super::net::TestNetwork;
 use super::session_copies::start_four;
-use super::splits::cut_in_half;
+use super::splits::{cut_in_half, heal_between};
 use super::{run_alone, serving_node_count};
 use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
@@ -88,6 +88,12 @@ pub fn room_with_home_nodes<const N: usize>(
     let has_order = |room: &String| rendezvous_order(room.as_bytes(), &names).starts_with(&first);
     let mut rooms = (0..).map(|number| format!("{kind}{number}@conference.{DOMAIN}"));
     rooms.find(has_order).expect("a room with these home nodes")
+}
+
+/// As [`open_room`], and turns the room's archive off.
+pub(super) fn open_room_without_archive(room: &str) -> String {
+    let field = "<field var='muc#roomconfig_enablearchiving'><value>0</value></field>";
+    open_room(room).replace("'submit'/>", &format!("'submit'>{field}</x>"))
 }
 
 /// One of three nodes is cut off. It was the home node of a room, its backup node, or neither.
@@ -370,6 +376,49 @@ fn distant_room_messages_per_second() {
     });
 }
 
+/// A node has started on the other side of a split. It takes the room over while the room's home node,
+/// which also has the phone's session, is silent but still a member for the backup node.
+#[test]
+fn occupant_gets_a_message_from_a_new_home_node_that_has_never_met_the_former_one() {
+    simulated!(0..2);
+    const HOP: Duration = Duration::from_millis(300);
+    let (hosts, mut nodes) = start_nodes(3);
+    let [home, newcomer, backup] = [0, 1, 2];
+    let room = room_with_home_nodes([home, newcomer], &nodes, "hall");
+    nodes.wait_until_all_agree();
+    cut_off(&hosts, newcomer, &[home, backup]);
+    nodes.list[newcomer].kill();
+    nodes.list[newcomer].start();
+    nodes.wait_until_those_agree(&[home, backup]);
+    let mut laptop = device(&nodes, newcomer, "laptop");
+    let mut juliet = juliet(&nodes, home);
+    juliet.send((enter_room(&room, "Juliet") + &open_room_without_archive(&room)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = device(&nodes, home, "phone");
+    // over a slow link, it takes longer to give a node up
+    for (from, to) in [(home, backup), (backup, home)] {
+        jabiru_simulator::network::set_delay(hosts.host(from).into(), hosts.host(to).into(), HOP);
+    }
+    phone.raw.send(enter_room(&room, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    sleep(10 * HOP);
+    // the backup node gets the step, and the home node dies before it has the acknowledgement
+    send_words(&mut juliet, (&room, "groupchat"), 1..=1, HOP * 3 / 2);
+    nodes.list[home].lose_power();
+    sleep(HOP);
+    let joined_count = || nodes.list[newcomer].log().matches("node joined").count();
+    let before = joined_count();
+    heal_between(&hosts, newcomer, &[backup]);
+    wait_for("the nodes meet", || joined_count() > before);
+    laptop.raw.send(enter_room(&room, "Laptop").as_bytes());
+    laptop.read_until("<subject");
+    let answer = phone.resume(&nodes, backup);
+    assert!(answer.starts_with("<resumed"), "{answer}");
+    send_words(&mut laptop.raw, (&room, "groupchat"), 2..=2, GAP);
+    phone.read_until("word 2.");
+    assert_eq!(message_numbers(&phone.received), [1, 2]);
+}
+
 /// How long a split goes on after the removal of an occupant: until after the room's second check.
 const REST_OF_SPLIT: Duration = Duration::from_millis(1_500);
 
@@ -396,11 +445,7 @@ impl Hall {
         let room = room_with_home_nodes([home, places[place]], &nodes, "hall");
         let mut juliet = juliet(&nodes, home);
         let mut phone = device(&nodes, own, "phone");
-        let mut open = open_room(&room);
-        if !is_archived {
-            let field = "<field var='muc#roomconfig_enablearchiving'><value>0</value></field>";
-            open = open.replace("'submit'/>", &format!("'submit'>{field}</x>"));
-        }
+        let open = if is_archived { open_room(&room) } else { open_room_without_archive(&room) };
         juliet.send((enter_room(&room, "Juliet") + &open).as_bytes());
         juliet.read_until("id='open' type='result'");
         juliet.send(room_message(&room, "word 1.").as_bytes());
