@@ -7,6 +7,7 @@ use jabiru_simulator::{disk, network, seed, simulated};
 use tokio::time::sleep;
 
 use super::occupants::{Client, Site};
+use super::splits::{LONG_SPLIT_TIME, heal_between};
 use super::{run_alone, serving_node_count};
 use crate::support::raw::Raw;
 use crate::support::resumption::{SM, message_numbers, send_numbered, stanzas};
@@ -102,6 +103,43 @@ fn new_messages_follow_the_missed_ones_while_the_nodes_meet_one_by_one() {
             write_to_all(&mut ann, number);
             sleep(Duration::from_millis(1)).await;
         }
+        check_order(&mut clients, LAST);
+    });
+}
+
+/// The sender's node reaches the recipients' node only through n1, which is the home node of some of them.
+#[test]
+fn new_messages_follow_the_missed_ones_if_only_the_home_node_has_met_their_sender() {
+    simulated!(0..8);
+    run_alone(async {
+        const LAST: usize = 30;
+        let site = Site::start();
+        let mut ann = online(&site, "ann", 2, true);
+        let mut clients = RECIPIENTS.map(|user| online(&site, user, 0, false));
+        // they take the messages, so that no mailbox brings them
+        let _desks = RECIPIENTS.map(|user| {
+            let mut desk = Raw::direct(&site.nodes.list[2]);
+            desk.bind(user, "secret", "desk");
+            desk.send(b"<presence/>");
+            desk
+        });
+        site.cut_off();
+        write_to_all(&mut ann, 1);
+        confirm(&mut ann, 1 + RECIPIENTS.len());
+        sleep(LONG_SPLIT_TIME).await;
+        let joined = || site.nodes.list[2].log().matches("node joined").count();
+        let count = joined();
+        heal_between(&site.network, 2, &[1]);
+        let begin = Instant::now();
+        while joined() == count {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "the nodes do not meet");
+            sleep(Duration::from_millis(1)).await;
+        }
+        for number in 2..=LAST {
+            write_to_all(&mut ann, number);
+            sleep(Duration::from_millis(5)).await;
+        }
+        end_cut(&site);
         check_order(&mut clients, LAST);
     });
 }

@@ -2,22 +2,22 @@
 //! takes what the nodes have kept in memory.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use jabiru::cluster::members::home_node::home_node;
+use jabiru::cluster::members::home_node::{home_node, rendezvous_order};
 use jabiru::cluster::node::NodeName;
 use jabiru_host::fs;
 use jabiru_simulator::{disk, network, seed, simulated};
 
 use super::interrupted_work::cut_off;
 use super::net::TestNetwork;
-use super::occupants::{Client, Site};
+use super::occupants::{Client, RESUMABLE, Site};
 use super::rooms::room_with_home_nodes;
 use super::{run_alone, serving_node_count};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
-use crate::support::resumption::{ResumableClient, attribute};
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::resumption::{ResumableClient, SM, attribute, stanzas};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, wait_for};
 
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
@@ -32,9 +32,14 @@ const FOREIGN_ROOM: &str = "hall@gw.localhost";
 impl Site {
     /// Starts nodes that accept a component, and whose reads can be made to fail.
     fn start_with_gateway() -> Self {
+        Self::start_with_gateway_and("")
+    }
+
+    /// The component gets these further `settings`.
+    fn start_with_gateway_and(settings: &str) -> Self {
         let network = TestNetwork::build(3);
         let gateway = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cr3t\"\n";
-        let mut nodes = Nodes::prepare_at(network.placements(), gateway);
+        let mut nodes = Nodes::prepare_at(network.placements(), &format!("{gateway}{settings}"));
         for node in &mut nodes.list {
             let rule = format!("read:@{}", node.folder.join("unreadable").display());
             node.placement.set("JABIRU_FAULT", &rule);
@@ -168,6 +173,63 @@ impl Client {
                 .count()
         })
     }
+}
+
+#[test]
+fn contact_becomes_unavailable_when_its_node_is_killed() {
+    simulated!();
+    run_alone(async {
+        let mut site = Site::start();
+        let mut ann = site.log_in("ann", 0, &[]);
+        let mut bob = site.log_in("bob", 2, &[]);
+        ann.watch("ann", ("bob", &mut bob));
+        site.nodes.list[2].kill();
+        wait_for("bob has gone", || !ann.shows("bob"));
+    });
+}
+
+/// That node adopts some of the viewers' sessions, and tells them that Fay has gone.
+#[test]
+fn directed_presence_holds_while_a_node_without_clients_is_cut_off() {
+    simulated!(0..2);
+    run_alone(async {
+        let site = Site::start();
+        let mut fay = site.log_in("fay", 1, &[]);
+        let mut viewers = ["ann", "bob", "cyd", "dan", "eve"].map(|user| {
+            let mut viewer = site.enter_with(&format!("{RESUMABLE}<presence/>"), user, 1, &[]);
+            viewer.wait_for("<presence");
+            fay.raw.send(format!("<presence to='{user}@localhost/pc'/>").as_bytes());
+            viewer.wait_for("from='fay@localhost/pc'");
+            viewer
+        });
+        site.cut_off();
+        for line in ["adopted sessions of a lost node", "sessions were lost with their node"] {
+            wait_for(line, || site.nodes.list[2].log().contains(line));
+        }
+        site.heal();
+        site.wait_for_round();
+        for viewer in &mut viewers {
+            assert!(viewer.shows("fay"), "{}", viewer.received);
+            assert!(!viewer.received.contains("unavailable"), "{}", viewer.received);
+        }
+    });
+}
+
+/// A round serves only sessions.
+#[test]
+fn privileged_component_gets_the_presence_that_it_has_missed_in_a_split() {
+    simulated!();
+    run_alone(async {
+        let site = Site::start_with_gateway_and("privileges.presence = 'managed_entity'\n");
+        let mut bob = site.log_in("bob", 0, &[]);
+        let mut gateway = Component::online(&site.nodes.list[2], "gw.localhost", "s3cr3t");
+        gateway.read_until("from='bob@localhost/pc'");
+        site.cut_off();
+        bob.raw.send(b"<presence><status>out</status></presence>");
+        bob.wait_for("<status>out");
+        site.heal();
+        gateway.read_until("<status>out");
+    });
 }
 
 #[test]
@@ -603,6 +665,49 @@ fn changes_of_a_split_are_pushed_over_a_slow_link() {
     });
 }
 
+/// The client does not read the push. Its node, n2, has a slow link to the backup node, n1.
+#[test]
+fn push_of_a_round_outlives_a_node_that_is_killed_as_the_round_ends() {
+    simulated!(0..3);
+    run_alone(async {
+        let mut site = Site::start();
+        let names: Vec<NodeName> =
+            site.nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+        let has_order = |user: &String| {
+            rendezvous_order(format!("{user}@localhost").as_bytes(), &names)
+                .starts_with(&[&names[2], &names[1]])
+        };
+        let user = (0..).map(|number| format!("user{number}")).find(has_order).expect("one");
+        let account = format!("{user}@localhost");
+        site.nodes.account(&user, "secret");
+        let mut phone = site.enter_with(RESUMABLE, &user, 2, &[]);
+        phone.ask(&account, "get", "<blocklist xmlns='urn:xmpp:blocking'/>");
+        site.nodes.wait_until_all_agree();
+        cut_off(&site.network, 0, &[1, 2]);
+        site.nodes.wait_until_those_agree(&[1, 2]);
+        site.nodes.wait_until_those_agree(&[0]);
+        let mut desk = site.bind(&user, "desk", 0);
+        desk.ask(&account, "set", BLOCK_BOB);
+        (0..3).for_each(|at| site.network.heal(at));
+        let [backup, own] = [1, 2].map(|at| site.network.host(at).into());
+        network::set_delay(own, backup, Duration::from_millis(200));
+        let begin = Instant::now();
+        while !site.nodes.list.iter().any(|node| node.log().contains("have caught up")) {
+            assert!(begin.elapsed() < STEP_TIME_MAX, "no round ends");
+            sleep(Duration::from_millis(10));
+        }
+        // long enough for the other nodes to note the end, too short for the slow link
+        sleep(Duration::from_millis(20));
+        network::reset_connections(own, backup);
+        site.nodes.list[2].kill();
+        let (id, count) = (attribute(&phone.received, " id"), stanzas(&phone.received));
+        let mut raw = Raw::direct(&site.nodes.list[1]);
+        raw.authenticate(&user, "secret");
+        raw.send(format!("<resume xmlns='{SM}' h='{count}' previd='{id}'/>").as_bytes());
+        raw.read_until("bob@localhost");
+    });
+}
+
 /// No node has noted an absence at the time of the change, so no round pushes the contact. Its row comes
 /// from n1 when the client's node has met the home node, and that one does not know the session yet.
 #[test]
@@ -877,6 +982,24 @@ fn foreign_room_is_told_of_a_session_that_has_died_with_its_node() {
         (0..3).for_each(|at| site.network.heal(at));
         site.nodes.list[2].start();
         wait_for("the room is told", || room.has_received("type='unavailable'"));
+    });
+}
+
+#[test]
+fn foreign_room_is_told_of_a_lost_session_by_a_node_that_was_frozen_at_its_entry() {
+    simulated!(0..2);
+    run_alone(async {
+        let mut site = Site::start_with_gateway();
+        let mut room = Component::online(&site.nodes.list[0], "gw.localhost", "s3cr3t");
+        let mut ann = site.log_in("ann", 1, &[]);
+        site.freeze_last();
+        ann.raw.send(format!("<presence to='{FOREIGN_ROOM}/ann'/>").as_bytes());
+        room.read_until("/ann'");
+        site.thaw_last();
+        site.nodes.wait_until_all_agree();
+        let mut room = Component::online(&site.nodes.list[2], "gw.localhost", "s3cr3t");
+        site.nodes.list[..2].iter_mut().for_each(Node::kill);
+        room.read_until("type='unavailable'");
     });
 }
 

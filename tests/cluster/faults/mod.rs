@@ -19,6 +19,7 @@ mod delay;
 mod firewall;
 mod flood;
 pub(crate) mod interrupted_work;
+mod late_messages;
 mod links;
 mod long_partition;
 mod moves;
