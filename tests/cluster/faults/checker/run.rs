@@ -57,6 +57,10 @@ const SMALL_ARCHIVES: &str = "[domain.'other.localhost'.archive]\nmessages_max =
 /// The mean time between two actions of a simulated device. It also writes just before each fault.
 const SIMULATED_TICK: Duration = Duration::from_millis(600);
 
+/// How long simulated devices write on after the faults if no message is acknowledged yet. A loss of
+/// power closes no connection, so a device may need 8 s to give up, and then has to log in again.
+const RECONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
+
 /// How long violations may stay as many as they are after the devices have stopped.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
 
@@ -150,6 +154,7 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     } else if is_simulated() {
         run.world.is_busy.store(true, Ordering::Relaxed);
         sleep(SIMULATED_TICK).await;
+        run.wait_for_first_acknowledgement().await;
     } else {
         sleep(CALM_TIME).await;
     }
@@ -623,6 +628,16 @@ impl<'a> Run<'a> {
             onsets: self.onsets.clone(),
             link_delay: self.schedule.delay,
             ..History::default()
+        }
+    }
+
+    /// Gives the devices time if the faults have kept all of them from writing.
+    async fn wait_for_first_acknowledgement(&self) {
+        for _ in 0..RECONNECTION_TIME_MAX.as_millis() / SIMULATED_TICK.as_millis() {
+            if self.history_of_devices().sent().any(|(_, sent)| sent.is_acknowledged) {
+                return;
+            }
+            sleep(SIMULATED_TICK).await;
         }
     }
 
