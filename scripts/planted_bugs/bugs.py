@@ -12,6 +12,8 @@ MODELS = ROOT / "tests/simulation/models.rs"
 CHECKER = ROOT / "tests/cluster/faults/checker"
 # stands for the checker's own schedules, of which each seed has another one
 RANDOM = "random"
+# the test program with the fault checker
+CLUSTER = "cluster"
 
 
 class Bug(NamedTuple):
@@ -33,13 +35,15 @@ class Bug(NamedTuple):
     model: str = ""
     # RANDOM, or the names of files in the checker's folder `mutants`.
     schedules: Sequence[str] = ()
-    # Simulated tests of the program `cluster`, for what the checker's devices rarely or never do.
-    # They are tried after the schedules, and one must fail.
+    # The seed of RANDOM that is tried before the others.
+    first_seed: int | None = None
+    # Simulated tests, for what the checker's devices rarely or never do. They are tried after the
+    # schedules, and one must fail. A test of another program than CLUSTER is "PROGRAM TEST".
     tests: Sequence[str] = ()
 
     @property
-    def program(self) -> str:
-        return "simulation" if self.model else "cluster"
+    def kind(self) -> str:
+        return "models" if self.model else "sessions"
 
     @property
     def path(self) -> Path:
@@ -80,9 +84,16 @@ def read_bugs() -> list[Bug]:
     return [Bug(name, **fields) for table in tables for name, fields in table.items()]
 
 
-def has_cluster_test(test: str) -> bool:
+def program_and_test(entry: str) -> tuple[str, str]:
+    """Splits an entry of `Bug.tests`."""
+    program, _, test = entry.rpartition(" ")
+    return program or CLUSTER, test
+
+
+def has_test(entry: str) -> bool:
+    program, test = program_and_test(entry)
     *modules, name = test.split("::")
-    module = ROOT.joinpath("tests/cluster", *modules)
+    module = ROOT.joinpath("tests", program, *modules)
     files = (module.with_suffix(".rs"), module / "mod.rs")
     return any(file.exists() and f"fn {name}()" in file.read_text() for file in files)
 
@@ -111,6 +122,8 @@ def mismatches(bugs: list[Bug]) -> list[str]:
         for name in bug.schedules:
             if name != RANDOM and not schedule_file(name).exists():
                 faults.append(f"its schedule {name} is missing")
-        faults.extend(f"its test {test} is missing" for test in bug.tests if not has_cluster_test(test))
+        faults.extend(f"its test {test} is missing" for test in bug.tests if not has_test(test))
+        if bug.first_seed is not None and RANDOM not in bug.schedules:
+            faults.append("it has a first seed, but no random schedules")
         found.extend(f"{bug.name}: {fault}" for fault in faults)
     return found

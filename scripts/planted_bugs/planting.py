@@ -76,9 +76,9 @@ def plant(tree: Path, bugs: list[Bug]) -> None:
             shutil.copymode(ROOT / file, tree / file)
 
 
-def build(program: str, bugs: list[Bug]) -> str:
-    """Builds a test program with `bugs`, and returns its path."""
-    tree = ROOT / "target" / "mutants" / program
+def build(kind: str, bugs: list[Bug], programs: list[str]) -> dict[str, str]:
+    """Builds test programs with `bugs`, and returns their paths by their names."""
+    tree = ROOT / "target" / "mutants" / kind
     if not tree.exists():
         copy_project(tree)
     for file in sources(tree) - sources(ROOT):
@@ -87,11 +87,12 @@ def build(program: str, bugs: list[Bug]) -> str:
     # as in scripts/test: with another setting, cargo would not use the copied libraries
     incremental = "1" if any(ROOT.glob("target/debug/incremental/*")) else "0"
     env = dict(os.environ, CARGO_TARGET_DIR=str(tree / "target"), CARGO_INCREMENTAL=incremental)
-    command = ["cargo", "test", "--locked", "--no-run", "--message-format=json", "--test", program]
+    command = ["cargo", "test", "--locked", "--no-run", "--message-format=json"]
+    command += [f"--test={program}" for program in programs]
     done = subprocess.run(command, cwd=tree, env=env, stdout=subprocess.PIPE, check=False)
     messages = [json.loads(line) for line in done.stdout.splitlines()]
     if done.returncode != 0:
         notes = [one["message"] for one in messages if "message" in one]
         sys.exit("".join(note["rendered"] for note in notes if note["level"] == "error"))
-    programs = {one["target"]["name"]: one["executable"] for one in messages if "executable" in one}
-    return str(programs[program])
+    built = (one for one in messages if "executable" in one and one["target"]["kind"] == ["test"])
+    return {one["target"]["name"]: one["executable"] for one in built}

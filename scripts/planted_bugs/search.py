@@ -1,4 +1,4 @@
-"""Runs a test program with one bug at a time, until a run notices the bug."""
+"""Runs test programs with one bug at a time, until a run notices the bug."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from threading import Lock
 from typing import NamedTuple
 
-from planted_bugs.bugs import RANDOM, ROOT, Bug, schedule_file
+from planted_bugs.bugs import CLUSTER, RANDOM, ROOT, Bug, program_and_test, schedule_file
 
 SEEDS = range(*map(int, os.environ.get("JABIRU_SEEDS", "200").split("..")))
 # the seeds of a written schedule, which only change its timing
@@ -27,6 +27,7 @@ PANIC = "Panic"
 class Trial(NamedTuple):
     """A test with one seed. A test of `Bug.tests` has no seed here: it runs with its own seeds."""
 
+    program: str
     test: str
     seed: int | None = None
     schedule: str = ""
@@ -42,19 +43,26 @@ class Outcome(NamedTuple):
     reached: set[str]
 
 
+def random_seeds(bug: Bug) -> Iterator[int]:
+    if bug.first_seed is not None:
+        yield bug.first_seed
+    yield from (seed for seed in SEEDS if seed != bug.first_seed)
+
+
 def trials(bug: Bug) -> Iterator[Trial]:
     if bug.model:
-        yield from (Trial(bug.model, seed) for seed in SEEDS)
+        yield from (Trial("simulation", bug.model, seed) for seed in SEEDS)
     for name in bug.schedules:
-        yield from (Trial(SCHEDULES, seed, name) for seed in (SEEDS if name == RANDOM else TIMINGS))
-    yield from map(Trial, bug.tests)
+        seeds = random_seeds(bug) if name == RANDOM else TIMINGS
+        yield from (Trial(CLUSTER, SCHEDULES, seed, name) for seed in seeds)
+    yield from (Trial(*program_and_test(entry)) for entry in bug.tests)
 
 
-class Program:
-    """A test program with planted bugs. Several threads may search with it."""
+class Programs:
+    """Test programs with the same planted bugs. Several threads may search with them."""
 
-    def __init__(self, executable: str) -> None:
-        self.executable = executable
+    def __init__(self, executables: dict[str, str]) -> None:
+        self.executables = executables
         self.baselines: dict[Trial, Outcome] = {}
         self.locks: dict[Trial, Lock] = {}
 
@@ -63,7 +71,7 @@ class Program:
         env = dict(os.environ, JABIRU_BUG=bug_name, JABIRU_WITHOUT="")
         for name in ("JABIRU_SEED", "JABIRU_SEEDS", "JABIRU_SCHEDULE"):
             env.pop(name, None)
-        command = ["timeout", RUN_SECONDS_MAX, self.executable, trial.test]
+        command = ["timeout", RUN_SECONDS_MAX, self.executables[trial.program], trial.test]
         if trial.seed is None:
             command.append("--exact")
         else:
@@ -99,6 +107,8 @@ class Program:
         unreached_count = 0
         failing_count = 0
         for trial in trials(bug):
+            if trial.program not in self.executables:
+                return False, f"NOT FOUND; the test program {trial.program} is missing"
             # a model reaches its sites with nearly every seed, so its baseline would save no run
             if not bug.model:
                 if self.baseline(trial).violated:
