@@ -215,14 +215,14 @@ impl C2sStream<'_> {
                     }
                     client.send_element(ack::answer(state.client_tokens.last_count()));
                 }
-                client.session.outbox().finish("</stream:stream>".into());
+                client.session.finish("</stream:stream>".into());
             }
             C2sStreamEnd::ConnectionClosed
             | C2sStreamEnd::ResumedElsewhere
-            | C2sStreamEnd::Overrun => client.session.outbox().finish("</stream:stream>".into()),
+            | C2sStreamEnd::Overrun => client.session.finish("</stream:stream>".into()),
             C2sStreamEnd::Failed(error) => {
                 debug!(%error, "stream ended by the server");
-                client.session.outbox().finish(error.last_words());
+                client.session.end(&error);
             }
         }
         // a timeout is ignored: the client is not reading, and misses these last bytes

@@ -233,7 +233,7 @@ impl C2sStream<'_> {
                 if connection.acknowledge(h).is_err() {
                     // write the stream error here, because `StreamCondition` cannot express
                     // `<handled-count-too-high/>`
-                    self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
+                    self.session.finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
                 }
                 if state.acknowledged.replace(h) != Some(h)

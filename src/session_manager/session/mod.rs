@@ -871,7 +871,14 @@ impl BoundSession {
 
     /// Writes the queued stanzas and then the error to the client, and closes the stream.
     pub fn end(&self, error: &StreamError) {
-        self.outbox.finish(error.last_words());
+        self.finish(error.last_words());
+    }
+
+    /// Writes the queued stanzas and then `last` to the client, and closes the stream. This releases the
+    /// messages that are held back, so the late ones get a `<delay/>`, as at the end of a [`MessageHold`].
+    pub fn finish(&self, last: Bytes) {
+        self.outbox.reorder_held(|items| stamp_late(items, self.mirror(), &self.jid));
+        self.outbox.finish(last);
     }
 }
 
@@ -947,6 +954,17 @@ mod tests {
         session.stream.mirror.get_or_init(|| Arc::clone(&mirror));
         session.outbox.set_tap(Arc::<SessionMirror>::clone(&mirror), None);
         (session, mirror)
+    }
+
+    #[test]
+    fn held_message_is_stamped_if_the_stream_ends_before_the_hold() {
+        let (session, _mirror) = mirrored_session();
+        let _hold = session.holds().hold_messages();
+        let message = format!("<message><stanza-id by='juliet@im' id='{:032x}'/></message>", 7);
+        session.write(item(message), some_id(7)).expect("space");
+        session.end(&slow_client_error());
+        let [released] = session.outbox.take_ready().try_into().expect("one message");
+        assert_eq!(stampers(&released.bytes).count(), 1);
     }
 
     #[test]
