@@ -517,7 +517,11 @@ impl MucService {
             opened = Box::pin(self.separations.unite(name, caller)).await;
             // the home node might have changed during the wait above, and only it merges the room's copies
             let home = self.router.home_node_of(name);
-            if home != self.router.me() && context.hops < HOPS_MAX {
+            // a readmitted sender's later stanzas are handled here, and would overtake a forwarded one
+            let is_readmitted = opened.is_ok()
+                && self.replicas.is_home(name.as_str())
+                && !self.separations.finds_absence(name, &input.stanza);
+            if home != self.router.me() && context.hops < HOPS_MAX && !is_readmitted {
                 self.send_to_room_node(home, input, context, RouteGuard::default());
                 return self.finish_changes(name).await;
             }
