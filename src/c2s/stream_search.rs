@@ -368,7 +368,10 @@ impl C2sListener {
             Some(StreamExit::Moved(node, _)) => StreamAnswer::Moved(node),
             Some(StreamExit::Ended(handled)) => StreamAnswer::Ended(handled),
             Some(StreamExit::Ending(tokens)) => StreamAnswer::Ended(tokens.last_count()),
-            None => StreamAnswer::Unknown,
+            Some(StreamExit::Refused(h, tokens)) if search.h == Some(h) => {
+                StreamAnswer::Ended(tokens.safe_count())
+            }
+            Some(StreamExit::Refused(..)) | None => StreamAnswer::Unknown,
         }
     }
 
@@ -450,6 +453,19 @@ impl C2sListener {
         let h = search.h.unwrap_or(acknowledged);
         if description.facts.open_fork(h).is_some() && tokens.has_passed_fork() {
             info!(jid = %session.jid, "a stream is not resumed: its count is in doubt, because a silent node may have another one");
+            // End the session, because the client's new login may have another resource. But leave it to a
+            // drain, and to a merge that is about to begin: the merge may end the fork.
+            let entries = self.cluster.tables().sessions.find(search.account.as_str());
+            let has_rival = entries.iter().any(|entry| {
+                *entry.row.jid == *session.jid.as_str()
+                    && entry.owner != self.cluster.me().id
+                    && self.cluster.members().contains(entry.owner)
+            });
+            if search.h.is_some() && !has_rival {
+                let exit = StreamExit::Refused(h, Arc::clone(tokens));
+                self.whereabouts.note_exit(&search.id, search.account.clone(), exit);
+                self.sessions.close_replaced(session);
+            }
             return Some(StreamAnswer::Ended(handled));
         }
         let Some(count) =
@@ -630,7 +646,7 @@ impl C2sListener {
 }
 
 /// Refuses a client whose count might include stanzas of a silent node. The answer has no count, because that
-/// node might have told the client any count.
+/// node might have told the client any count. The session stays, because the merge needs its queue.
 fn refuse_after_fork(session: &BoundSession) -> StreamAnswer {
     info!(jid = %session.jid, "a stream is not resumed: its client may have gone on at a silent node");
     StreamAnswer::Unknown

@@ -30,6 +30,9 @@ pub enum StreamExit {
     Ended(u32),
     /// The stream has ended, but some of the client's stanzas were not safe yet, so the count can still rise.
     Ending(Arc<ClientTokens>),
+    /// The stream has ended in a fork, when its client asked to resume with the given count. A client with
+    /// another count may have gone on at the silent node, and must not be told this node's count.
+    Refused(u32, Arc<ClientTokens>),
 }
 
 impl StreamExit {

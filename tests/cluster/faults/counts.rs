@@ -111,6 +111,29 @@ fn client_is_refused_with_its_count_if_the_silent_backup_node_may_have_a_lower_o
     assert_eq!(ask_briefly(&mut phone, &nodes, third), "failed 5");
 }
 
+#[test]
+fn refused_client_gets_its_messages_at_once_under_a_new_resource() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    let mut juliet = juliet(&nodes, own);
+    send_numbered(&mut juliet, "romeo@localhost/phone", 1);
+    // written, but lost with the connection
+    phone.raw.read_until("word 1.");
+    cut_off(&hosts, backup, &[own, third]);
+    phone.raw.send(FILLER);
+    nodes.wait_until_those_agree(&[own, third]);
+    for at in [third, own] {
+        assert_eq!(ask_briefly(&mut phone, &nodes, at), "failed 5");
+    }
+    // a client that has received more may have been told a higher count by the silent node
+    phone.handled += 2;
+    assert_eq!(ask_briefly(&mut phone, &nodes, third), "failed");
+    let mut phone = ResumableClient::online(&nodes, third, "other");
+    phone.read_until("word 1.");
+    send_numbered(&mut juliet, "romeo@localhost/phone", 2);
+    phone.read_until("word 2.");
+}
+
 /// The copy on the third node counts five stanzas, and the copy on the silent backup node counts four.
 #[test]
 fn client_is_refused_with_its_count_if_its_node_is_lost_during_a_fork() {
