@@ -234,9 +234,11 @@ impl C2sStream<'_> {
             client.finish_undecided(&mut connection).await;
         }
         let mut unwritten = connection.take_window().unwrap_or_default().take_all();
-        unwritten.extend(connection.shutdown().await);
+        unwritten.extend(connection.take_unwritten());
         unwritten.extend(client.session.outbox().close());
         client.listener.router.reroute_unwritten(client.session.leftovers(unwritten));
+        // this comes last: it waits for a dead client, while newer messages reach the next session
+        let _ = connection.shutdown().await;
     }
 
     /// Ends a stream that the client has closed before all of its messages were safe. Waits for these

@@ -21,6 +21,22 @@ pub(super) fn juliet_with_acks(nodes: &Nodes, at: usize) -> Raw {
     juliet
 }
 
+/// The server waits two seconds for the old connection to close. Newer messages would overtake a
+/// message that waited too.
+#[test]
+fn new_login_gets_the_messages_of_its_dead_connection_at_once() {
+    simulated!();
+    let nodes = start(1, "");
+    let mut dead = ResumableClient::online(&nodes, 0, "garden");
+    let mut juliet = juliet(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    dead.read_until("word 1.");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    let logged_in = Instant::now();
+    romeo.read_until("word 1.");
+    assert!(logged_in.elapsed() < Duration::from_secs(1), "{:?}", logged_in.elapsed());
+}
+
 /// Logs in at this node, and reads stored messages up to this one.
 fn read_stored(nodes: &Nodes, at: usize, last: usize) -> Vec<usize> {
     let mut romeo = Raw::direct(&nodes.list[at]);
