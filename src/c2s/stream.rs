@@ -282,6 +282,7 @@ impl C2sStream<'_> {
         let mut takeover = pin!(wait_for_takeover(None));
         let mut is_resumable = false;
         loop {
+            let mut is_marker_held = false;
             let entry =
                 self.stream_management.as_ref().and_then(|state| state.resumption_entry.as_ref());
             if let Some(entry) = entry.filter(|_| !is_resumable) {
@@ -302,26 +303,43 @@ impl C2sStream<'_> {
                     {
                         silence_markers(&self.session);
                     }
+                    is_marker_held = self.session.stream.facts(|it| it.fork).flatten().is_some()
+                        && self.stream_management.as_ref().is_some_and(|it| it.is_enabled_inline);
                 }
             }
             let mut pause = self.read_pause();
             let standstill = &self.listener.cluster.standstill;
-            let mut event = tokio::select! {
-                () = &mut takeover => return self.end_by_takeover(),
-                () = &mut shutdown => {
-                    let error = self.listener.draining.shutdown_error();
-                    if self.listener.draining.is_left_to_backup(&self.session) {
-                        self.session.stream.apply(StreamEvent::Leave);
-                        return C2sStreamEnd::ResumedElsewhere;
+            let mut event = if is_marker_held {
+                // write no stanza until the client speaks: xmpp.js miscounts while it verifies `<success/>`
+                Box::pin(async {
+                    let mut items = self.session.outbox().take_ready();
+                    let count = items.iter().take_while(|item| !item.class.is_stanza()).count();
+                    self.session.outbox().put_back(items.split_off(count));
+                    let success = Outbox::new(0);
+                    success.put_back(items);
+                    connection.flush(&success).await?;
+                    let read = timeout(stream_management::ACK_DELAY_MAX, connection.read());
+                    read.await.ok().transpose()
+                })
+                .await
+            } else {
+                tokio::select! {
+                    () = &mut takeover => return self.end_by_takeover(),
+                    () = &mut shutdown => {
+                        let error = self.listener.draining.shutdown_error();
+                        if self.listener.draining.is_left_to_backup(&self.session) {
+                            self.session.stream.apply(StreamEvent::Leave);
+                            return C2sStreamEnd::ResumedElsewhere;
+                        }
+                        self.listener.sessions.move_away(&self.session, &error);
+                        return C2sStreamEnd::Redirected;
                     }
-                    self.listener.sessions.move_away(&self.session, &error);
-                    return C2sStreamEnd::Redirected;
+                    () = wait_for_overdue_ack(self.stream_management.as_mut()) => {
+                        self.send_overdue_ack();
+                        continue;
+                    }
+                    event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
                 }
-                () = wait_for_overdue_ack(self.stream_management.as_mut()) => {
-                    self.send_overdue_ack();
-                    continue;
-                }
-                event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
             };
             if standstill.is_unsettled() {
                 // stop waiting for `takeover` here: that signal wakes only one waiter, and

@@ -72,6 +72,8 @@ pub(crate) struct StreamManagementState {
     /// directly after `<success/>`. xmpp.js would answer the ping while it is still verifying `<success/>`.
     /// It would not count its answer, and would send the answer before the stanzas that it repeats.
     pub(crate) is_resumed_inline: bool,
+    /// Whether the client has enabled resumption as part of its login (XEP-0386).
+    pub(super) is_enabled_inline: bool,
     /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
     /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
@@ -105,6 +107,7 @@ impl StreamManagementState {
             client_tokens,
             resumption_entry,
             is_resumed_inline: false,
+            is_enabled_inline: false,
             ack_due: None,
             ack_timer: AnswerTimer::default(),
             acknowledged: None,
@@ -316,7 +319,8 @@ impl C2sListener {
         session.begin_stream(facts, mirror, (!request.is_inline).then(|| enabled.clone()));
         self.sessions.set_flag(session, RESUMABLE, true);
         self.router.adoption.backups.fill(session);
-        (StreamManagementState::new(client_tokens, Some(entry)), enabled)
+        let state = StreamManagementState::new(client_tokens, Some(entry));
+        (StreamManagementState { is_enabled_inline: request.is_inline, ..state }, enabled)
     }
 
     /// Adds the stream `id` of `session` to this node's table of resumable streams. `None` if that is full.

@@ -150,6 +150,19 @@ fn sasl2_resumption_after_a_freeze_gets_its_ping_when_the_client_has_spoken() {
     check_no_ping_follows_success(true);
 }
 
+/// While xmpp.js verifies `<success/>`, it answers `<r/>` with the count of its previous stream.
+#[test]
+fn bind2_with_a_frozen_backup_node_gets_its_marker_when_the_client_has_spoken() {
+    simulated!();
+    let nodes = start(2, "");
+    nodes.list[1].signal("-STOP");
+    let mut romeo = with_password(&nodes, 0, &new_session());
+    let received = read_success(&mut romeo) + romeo.read_available().as_str();
+    assert!(!received.contains("<iq") && !received.contains("<r "), "{received}");
+    romeo.send(b"<presence/>");
+    romeo.read_until("id='backup'");
+}
+
 #[test]
 fn bind2_enables_carbons_and_stream_management() {
     simulated!();
