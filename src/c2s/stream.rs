@@ -310,18 +310,7 @@ impl C2sStream<'_> {
             let mut pause = self.read_pause();
             let standstill = &self.listener.cluster.standstill;
             let mut event = if is_marker_held {
-                // write no stanza until the client speaks: xmpp.js miscounts while it verifies `<success/>`
-                Box::pin(async {
-                    let mut items = self.session.outbox().take_ready();
-                    let count = items.iter().take_while(|item| !item.class.is_stanza()).count();
-                    self.session.outbox().put_back(items.split_off(count));
-                    let success = Outbox::new(0);
-                    success.put_back(items);
-                    connection.flush(&success).await?;
-                    let read = timeout(stream_management::ACK_DELAY_MAX, connection.read());
-                    read.await.ok().transpose()
-                })
-                .await
+                Box::pin(self.finish_inline_login(connection)).await
             } else {
                 tokio::select! {
                     () = &mut takeover => return self.end_by_takeover(),
@@ -377,6 +366,21 @@ impl C2sStream<'_> {
         } else {
             C2sStreamEnd::ResumedElsewhere
         }
+    }
+
+    /// Writes `<success/>` without the stanzas behind it, and waits for the client to speak. xmpp.js would
+    /// miscount a stanza that arrives while it verifies `<success/>`.
+    async fn finish_inline_login(
+        &mut self,
+        connection: &mut StreamConnection<DeliveryToken>,
+    ) -> io::Result<Option<ConnectionEvent>> {
+        let mut items = self.session.outbox().take_ready();
+        let count = items.iter().take_while(|item| !item.class.is_stanza()).count();
+        self.session.outbox().put_back(items.split_off(count));
+        let success = Outbox::new(0);
+        success.put_back(items);
+        connection.flush(&success).await?;
+        timeout(stream_management::ACK_DELAY_MAX, connection.read()).await.ok().transpose()
     }
 
     /// Processes what a client still sends after the server has asked it to reconnect, until the
