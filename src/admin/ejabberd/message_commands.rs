@@ -200,7 +200,9 @@ async fn submit(call: &Call, from: &Jid, to: &Jid, stanza: Stanza) -> Outcome {
     if is_for_room && (is_chat || is_released) {
         messages::send_to_room(&call.admin, (from, to), stanza).await?;
         if to.resource().is_none() {
-            call.warn("type and sender have no effect: the room has said it; see `jabiru message send`");
+            call.warn(
+                "type and sender have no effect: the room has said it; see `jabiru message send`",
+            );
         }
     } else {
         messages::route_from_any(&call.admin, (from, to), stanza).await?;
