@@ -291,6 +291,8 @@ fn check_logout_after_carbons(node_count: usize) {
     juliet.read_until("from='romeo@localhost/phone'");
     send_numbered(&mut juliet, "romeo@localhost/phone", 1);
     desk.read_until("word 1.");
+    // the message within the carbon copy is not a stanza of its own
+    desk.handled -= 1;
     desk.acknowledge();
     desk.raw.send(b"<iq type='get' id='acknowledged'><ping xmlns='urn:xmpp:ping'/></iq>");
     desk.read_until("id='acknowledged'");
