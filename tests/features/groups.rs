@@ -1,6 +1,9 @@
 //! Groups: members who are away, large lists of members, and the commands of operators.
 
-use jabiru_simulator::simulated;
+use std::thread::sleep;
+use std::time::Duration;
+
+use jabiru_simulator::{seed, simulated};
 use serde_json::Value;
 
 use crate::client::{Client, log_in, online};
@@ -241,7 +244,7 @@ fn newcomer_elsewhere_gets_no_earlier_texts() {
 
 #[test]
 fn absent_members_are_woken_although_the_home_node_is_killed_in_a_pause() {
-    simulated!();
+    simulated!(0..2);
     let mut nodes = Nodes::start_with(3, CONFIG);
     ["ann", "bob"].iter().for_each(|user| nodes.account(user, "secret"));
     let (room, at) = (room_at(0, &nodes), &nodes.list[1]);
@@ -258,6 +261,11 @@ fn absent_members_are_woken_although_the_home_node_is_killed_in_a_pause() {
     say(&mut ann, &room, "one");
     service.wait_for_counts(&[("bob", 1)]);
     say(&mut bob, &room, "two");
+    if seed() % 2 == 1 {
+        // the backup node learns that the message is delivered, and will not replay its step
+        sleep(Duration::from_millis(300));
+        enter(&mut bob, &room, "Bob");
+    }
     nodes.list[0].kill();
     other.read_until("<body>two</body>");
     service.wait_for_node("ann");

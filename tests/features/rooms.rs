@@ -32,7 +32,7 @@ pub(super) fn room_at(node: usize, nodes: &Nodes) -> String {
 
 /// The address of a room whose home node is the first of these nodes, and the next one when that
 /// node is lost.
-fn room_with_home_nodes(order: &[usize], nodes: &Nodes) -> String {
+pub(super) fn room_with_home_nodes(order: &[usize], nodes: &Nodes) -> String {
     let names: Vec<NodeName> =
         nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
     let has_these_homes = |room: &String| {

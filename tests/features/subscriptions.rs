@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::groups::{admin_query, refusal, room_command, say};
 use crate::push::{Service, enable};
-use crate::rooms::{between, enter, room_at};
+use crate::rooms::{between, enter, room_at, room_with_home_nodes};
 use crate::support::component::Component;
 use crate::support::postgres::{self, Postgres};
 use crate::support::resumption::{ResumableClient, message_numbers};
@@ -552,6 +552,30 @@ fn events_are_neither_lost_nor_doubled_when_the_node_of_the_room_ends() {
         oldest = between(result, "id='", "'").expect("an id").to_owned();
     }
     assert_eq!(bodies(&paged), bodies(&all));
+}
+
+/// No archive has the second message, so only the backup node can send its event again.
+#[test]
+fn events_that_have_not_left_the_killed_node_of_the_room_arrive() {
+    simulated!();
+    let mut nodes = start(3, &["ann", "bob"]);
+    let room = room_with_home_nodes(&[0, 1], &nodes);
+    create_group(&nodes, &room, &["bob"]);
+    let mut ann = online(&nodes.list[1], "ann", "desk");
+    let mut bob = online(&nodes.list[2], "bob", "desk");
+    bob.read_until("jabber:x:conference");
+    wait_for_sessions(&nodes, 2);
+    say(&mut ann, &room, "before");
+    bob.read_until("<body>before</body>");
+    network::cut(nodes.list[0].placement.host, nodes.list[2].placement.host);
+    let no_store = "<body>two</body><no-store xmlns='urn:xmpp:hints'/>";
+    for content in ["<body>one</body>", no_store] {
+        ann.send(&format!("<message to='{room}' type='groupchat'>{content}</message>"));
+    }
+    ann.read_until("<body>two</body>");
+    nodes.list[0].kill();
+    say(&mut ann, &room, "after");
+    assert_eq!(bodies(&bob.read_until("<body>after</body>")), ["one", "two", "after"]);
 }
 
 #[test]

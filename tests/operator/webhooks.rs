@@ -197,7 +197,8 @@ fn every_event_arrives_in_order_and_the_library_accepts_its_signature() {
 #[test]
 fn no_event_is_lost_while_the_receiver_is_away_and_a_node_is_killed() {
     simulated!();
-    let (receiver, mut nodes, ports, _secret) = Receiver::start(3, r#"events = ["message.sent"]"#);
+    let (receiver, mut nodes, mut ports, _secret) =
+        Receiver::start(3, r#"events = ["message.sent"]"#);
     let all = &token(&nodes, "all", ALL_SCOPES);
     let users = ["a", "b", "c", "d", "e", "f"];
     users.iter().for_each(|user| nodes.account(user, "secret"));
@@ -214,11 +215,15 @@ fn no_event_is_lost_while_the_receiver_is_away_and_a_node_is_killed() {
     (0..20).for_each(|_| send(ports[0], "a", 30_000));
     (0..40).for_each(|number| send(ports[number % 3], "a", 0));
     (0..18).for_each(|number| send(ports[number % 3], users[number % 6], 0));
+    let events_at = |node: &Node| node.metric("jabiru_webhook_outbox_events");
+    wait_for("the events are stored", || nodes.list.iter().map(events_at).sum::<f64>() >= 78.0);
+    // the home node of the first account's events is killed
+    let home = nodes.list.iter().position(|node| events_at(node) >= 60.0).expect("a home node");
+    nodes.list.swap(0, home);
+    ports.swap(0, home);
     nodes.list[0].kill();
     (0..12).for_each(|number| send(ports[1 + number % 2], users[number % 6], 0));
-    let waiting = || {
-        nodes.list[1..].iter().map(|node| node.metric("jabiru_webhook_outbox_events")).sum::<f64>()
-    };
+    let waiting = || nodes.list[1..].iter().map(events_at).sum::<f64>();
     wait_for("the outbox has all events", || waiting() >= 90.0);
 
     receiver.is_away.store(false, Ordering::SeqCst);

@@ -1,7 +1,10 @@
 //! The session of a client that can be woken by push waits much longer than others, and its client
 //! is woken when the server ends it.
 
-use jabiru_simulator::simulated;
+use std::thread::sleep;
+use std::time::Duration;
+
+use jabiru_simulator::{seed, simulated};
 
 use crate::support::component::Component;
 use crate::support::crowds::{enter_room, open_room, room_message};
@@ -212,12 +215,19 @@ fn phone_is_woken_when_too_much_waits_for_it() {
     assert!(failed.starts_with("<failed"), "{failed}");
 }
 
+/// With odd seeds the phone is connected again, so only the record on disk shows that it has slept.
 #[test]
 fn phone_is_woken_when_both_nodes_with_its_session_are_killed() {
-    simulated!();
+    simulated!(0..2);
     let mut nodes = start(3, "");
     let mut service = service(&nodes, 2);
     let (mut phone, _juliet) = sleep_in_room(&nodes);
+    if seed() % 2 == 1 {
+        let resumed = phone.resume(&nodes, 0);
+        assert!(resumed.starts_with("<resumed"), "{resumed}");
+    }
+    // a node also looks for sleeping clients shortly after its start
+    sleep(Duration::from_secs(5));
     // frozen first, so that it cannot replace its backup node, which is the second one
     nodes.list[0].signal("-STOP");
     nodes.list[1].kill();
