@@ -260,3 +260,28 @@ fn event_outlives_its_home_node_although_the_node_of_the_session_lacks_the_item(
     }
     expect_from_stored_item(&mut phone, "last item");
 }
+
+/// The first publication waits at the frozen home node, and is repeated at the next one.
+#[test]
+fn request_that_has_waited_for_a_frozen_home_node_is_not_carried_out_again() {
+    simulated!(0..2);
+    let (_network, nodes, [home, own, _]) = start("pubsub.localhost/news", "");
+    add_pubsub_node(&nodes.list[home], "news");
+    let mut juliet = User(juliet(&nodes, own), String::new());
+    nodes.wait_until_all_agree();
+    nodes.list[home].signal("-STOP");
+    for id in ["first", "second"] {
+        let item = format!("<item id='current'><entry xmlns='urn:example'>{id}</entry></item>");
+        let request = format!("<publish node='news'>{item}</publish>");
+        juliet.0.send(pubsub_set(id, SERVICE, &request).as_bytes());
+        juliet.wait_for(&format!("id='{id}'"));
+    }
+    nodes.list[home].signal("-CONT");
+    nodes.wait_until_all_agree();
+
+    let request = format!("<pubsub xmlns='{PUBSUB}'><items node='news'/></pubsub>");
+    let items = juliet.ask("get", SERVICE, &request);
+    assert!(items.contains(">second</entry>"), "{items}");
+    assert_eq!(juliet.1.matches("id='first'").count(), 1, "{}", juliet.1);
+    assert!(!juliet.1.contains("type='error'"), "{}", juliet.1);
+}
