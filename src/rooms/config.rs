@@ -6,8 +6,8 @@ use jabiru_util::units::Size;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
 
-use crate::settings::RoomSettings;
 use crate::settings::options::{PrivateMessages, RoomOptions, SLOW_MODE_SECONDS_MAX, is_language};
+use crate::settings::{AddressViewers, RoomSettings};
 
 /// The section `[muc]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,18 +60,6 @@ pub enum Creation {
     Domain,
     /// No others.
     Admins,
-}
-
-/// Who sees the real addresses of occupants.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, clap::ValueEnum,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum AddressViewers {
-    /// Moderators.
-    Moderators,
-    /// All occupants.
-    Anyone,
 }
 
 /// The section `[muc.defaults]`.

@@ -1,8 +1,8 @@
 //! Translates between ejabberd's options of a chat room and its settings here.
 
-use jabiru_rooms::config::AddressViewers;
 use jabiru_rooms::operator::operator_commands::form_field;
 use jabiru_rooms::requests::RoomDetails;
+use jabiru_rooms::settings::AddressViewers;
 use jabiru_rooms::settings::options::{PUBLIC_LIST, PrivateMessages};
 use jabiru_rooms::settings::voice::{MEMBERS_BY_DEFAULT, MODERATED};
 

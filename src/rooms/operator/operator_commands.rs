@@ -28,7 +28,6 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::actions::{RoomAffiliation, RoomError, parse_room};
-use crate::config::AddressViewers;
 use crate::handler::Origin;
 use crate::membership::account_rooms::rooms_naming;
 use crate::requests::operator_message;
@@ -37,6 +36,7 @@ use crate::requests::{
     RoomRequest,
 };
 use crate::service::MucService;
+use crate::settings::AddressViewers;
 use crate::settings::options::{ALLOW_SUBSCRIPTION, PrivateMessages, SUBSCRIBE_MEMBERS};
 
 const PURGE: ActionName<RoomPurge, PurgedRooms> = ActionName::new("room purge");

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::actions::{self, RoomAffiliation, RoomError, parse_room};
-use crate::config::AddressViewers;
 use crate::parts::subscriber::EventNode;
+use crate::settings::AddressViewers;
 use crate::settings::options::PrivateMessages;
 
 /// Carries out a request at the room's home node. The deadline is an unmeasured default, chosen to

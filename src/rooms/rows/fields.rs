@@ -218,9 +218,9 @@ mod tests {
     use jabiru_xmpp::jid::BareJid;
 
     use super::*;
-    use crate::config::AddressViewers;
     use crate::limits::ROW_BYTES_MAX;
     use crate::parts::AffiliationEntry;
+    use crate::settings::AddressViewers;
 
     fn room(accounts: &[&str]) -> StoredRoom {
         let entry = |account: &&str| {

@@ -22,7 +22,6 @@ use postcard::experimental::serialized_size;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::{Affiliation, Role};
-use crate::config::AddressViewers;
 use crate::merge::namesakes::{
     creation_in, displacement_key, encode_row, founder_in, is_opened_in, lacks_mark, start_key,
 };
@@ -51,7 +50,7 @@ use crate::service::separation::awaited::{
 };
 use crate::service::separation::occupant_lists::{CORRECT_LISTS, DoubtfulLists};
 use crate::service::separation::roll_call::{ATTENDANCE, Attendees, ListedSession, ROLL_CALL};
-use crate::settings::RoomSettings;
+use crate::settings::{AddressViewers, RoomSettings};
 use crate::stanzas::pages::PagePlace;
 use crate::state::RoomState;
 use crate::state::fork::Fork;

@@ -4,9 +4,8 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType, Form, SubmittedForm, invalid_form};
 use jabiru_xmpp::error::StanzaError;
 
-use crate::config::AddressViewers;
 use crate::limits::SETTING_LIMIT;
-use crate::settings::RoomSettings;
+use crate::settings::{AddressViewers, RoomSettings};
 
 /// The `FORM_TYPE` of a voice request.
 pub(crate) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";

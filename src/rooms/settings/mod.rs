@@ -8,7 +8,18 @@ use jabiru_cluster::support::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::Affiliation;
-use crate::config::AddressViewers;
+
+/// Who sees the real addresses of occupants.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, clap::ValueEnum,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum AddressViewers {
+    /// Moderators.
+    Moderators,
+    /// All occupants.
+    Anyone,
+}
 
 /// The configuration of one room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
