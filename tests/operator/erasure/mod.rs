@@ -248,7 +248,7 @@ fn results_of_queries_that_a_phone_has_not_acknowledged_lose_a_purged_text() {
 
 #[test]
 fn retraction_of_any_version_erases_a_chain_of_corrections() {
-    simulated!(0..6);
+    simulated!(0..24);
     let site = site(if seed() % 3 == 2 { "[archive]\nenabled = false\n" } else { "" });
     create_group(&site);
     let (to, kind) = if seed() % 3 == 1 { (ROOM, "groupchat") } else { (JULIET, "chat") };
