@@ -207,7 +207,14 @@ impl Erasures {
         let cluster = &self.router.modules.cluster;
         let mut has_lost_node = false;
         let mut result = Ok(());
-        for (node, answer) in cluster.call_all(ERASE, &(erasures.to_vec(), Telling::AtOnce)).await {
+        let request = (erasures.to_vec(), Telling::AtOnce);
+        for (node, mut answer) in cluster.call_all(ERASE, &request).await {
+            if matches!(answer, Err(CallError::Unreachable)) {
+                // A node that has just died is still a member for a moment. The barrier ends when the node
+                // is lost or can be reached again.
+                cluster.barrier_with(node.id).await;
+                answer = cluster.call(ERASE, node.id, &request).await;
+            }
             result = result.and(match answer {
                 Ok(result) => result,
                 // this node is set to an older protocol without `ERASE`, so it calls its listeners directly
