@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 use rand::{random, random_range};
 
 use super::delay::Delay;
@@ -18,7 +18,7 @@ use super::shared_rooms::{Homes, SharedRooms, WATCH_TIME};
 use super::splits::{LONG_SPLIT_TIME, cut_in_half, heal_between, reunite, split_in_half};
 use crate::drain::run_command;
 use crate::failed_writes::{acknowledged, with_acks};
-use crate::support::crowds::enter_room;
+use crate::support::crowds::{enter_room, open_room};
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     MovingClient, ResumableClient, SM, check_quick_moves, juliet, message_numbers, send_numbered,
@@ -583,7 +583,7 @@ fn check_lost_adoption_at_a_third_node(is_in_room: bool) {
     let mut juliet = juliet(&nodes, other);
     let [mut phone, _laptop] = split_off_adoption(&hosts, &nodes, places);
     let room = room_with_home_nodes([other], &nodes, "hall");
-    let open = open_room_without_archive(&room);
+    let open = if seed() < 2 { open_room_without_archive(&room) } else { open_room(&room) };
     juliet.send((enter_room(&room, "Juliet") + &open).as_bytes());
     juliet.read_until("id='open'");
     phone.raw.send(enter_room(&room, "Romeo").as_bytes());
@@ -601,10 +601,10 @@ fn messages_of_a_third_node_for_a_lost_adoption_reach_the_original_session() {
     check_lost_adoption_at_a_third_node(false);
 }
 
-/// The room has no archive, so catching up cannot bring the messages.
+/// With the first two seeds the room has no archive, so catching up cannot bring the messages.
 #[test]
 fn room_messages_for_a_lost_adoption_reach_the_original_session() {
-    simulated!(0..2);
+    simulated!(0..4);
     check_lost_adoption_at_a_third_node(true);
 }
 
