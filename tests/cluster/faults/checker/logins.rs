@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,9 @@ use super::timeline::time_of_log_line;
 
 /// A node logs these words when it gives up a stream whose counts it cannot know.
 const DOUBT: &str = "count is in doubt";
+
+/// How long a successor waits for the queue of a lost predecessor, as in `router/adoption/absence.rs`.
+const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The new sessions of a run, apart from the first of each device. Each is counted once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,12 +134,29 @@ fn takes_node_away(fault: Fault) -> bool {
     )
 }
 
+/// Whether the stream had just left a node when that node was lost, and another fault struck at about the
+/// same time. The successor may then wait in vain for its predecessor's queue, and end the stream. By that
+/// time the nodes may agree again, so the next fault may have begun as a single one.
+fn follows_broken_handover(history: &History, setback: &Setback) -> bool {
+    history.faults.iter().filter(|past| takes_node_away(past.fault)).any(|past| {
+        let start = past.time.start;
+        let around = start - MEETING_TIME_MAX..start + MEETING_TIME_MAX;
+        let has_just_left = |stay: &Stay| {
+            past.nodes.contains(&stay.node) && stay.until.is_some_and(|at| around.contains(&at))
+        };
+        (start..around.end + MERGE_TIME_MAX).contains(&setback.at)
+            && setback.stays.iter().any(has_just_left)
+            && history.onsets.iter().any(|onset| !onset.is_alone && around.contains(&onset.at))
+    })
+}
+
 /// Whether a setback is allowed: a second fault has begun before the cluster recovered, or the device has
 /// lost its node, or it has moved to or from a struck one.
 fn is_allowed(history: &History, setback: &Setback) -> bool {
     let onset = history.onsets.iter().rfind(|onset| onset.at <= setback.at);
     let nodes = BTreeSet::from_iter(recent_stays(history, setback).map(|stay| stay.node));
     onset.is_some_and(|onset| !onset.is_alone)
+        || follows_broken_handover(history, setback)
         || faults_met(history, setback)
             .iter()
             .any(|past| nodes.len() > 1 || takes_node_away(past.fault))
@@ -162,8 +182,6 @@ pub fn needless_setbacks(history: &History) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::super::history::Onset;
     use super::*;
 
@@ -220,6 +238,20 @@ mod tests {
             let mut history = history(Fault::Freeze, &[stay(2, 0, None)]);
             history.onsets.extend(onsets);
             assert_eq!(needless_setbacks(&history).len(), violations, "{:?}", history.onsets);
+        }
+    }
+
+    #[test]
+    fn two_faults_in_a_handover_allow_a_login_until_the_wait_for_the_merge_has_ended() {
+        for (left, is_alone, login, violations) in
+            [(10, false, 15, 0), (10, true, 15, 1), (8, false, 15, 1), (10, false, 17, 1)]
+        {
+            let stays = [stay(1, 0, Some(left)), stay(2, left, None)];
+            let mut history = history(Fault::KillRestart, &stays);
+            history.devices[0].setbacks[0].at = time(login);
+            history.onsets.push(Onset { at: time(11), is_alone });
+            history.onsets.push(Onset { at: time(14), is_alone: true });
+            assert_eq!(needless_setbacks(&history).len(), violations, "{left} {is_alone} {login}");
         }
     }
 
