@@ -369,7 +369,7 @@ impl C2sListener {
             Some(StreamExit::Ended(handled)) => StreamAnswer::Ended(handled),
             Some(StreamExit::Ending(tokens)) => StreamAnswer::Ended(tokens.last_count()),
             Some(StreamExit::Refused(h, tokens)) if search.h == Some(h) => {
-                StreamAnswer::Ended(tokens.safe_count())
+                StreamAnswer::Ended(tokens.last_count())
             }
             Some(StreamExit::Refused(..)) | None => StreamAnswer::Unknown,
         }
@@ -462,9 +462,11 @@ impl C2sListener {
                     && self.cluster.members().contains(entry.owner)
             });
             if search.h.is_some() && !has_rival {
+                tokens.close().await;
                 let exit = StreamExit::Refused(h, Arc::clone(tokens));
                 self.whereabouts.note_exit(&search.id, search.account.clone(), exit);
                 self.sessions.close_replaced(session);
+                return Some(StreamAnswer::Ended(tokens.last_count()));
             }
             return Some(StreamAnswer::Ended(handled));
         }

@@ -300,8 +300,11 @@ impl ClientTokens {
     /// Returns the count for the stream's last acknowledgement. The client must send a message again if it
     /// has missed a temporary error for it, so the count stops before such a message. It also stops before
     /// the stanzas that arrive after [`Self::close`], because a room's error for them would be lost.
+    /// The client may be told the result, so a later call never returns a lower count.
     pub fn last_count(&self) -> u32 {
-        to_wire_count(self.lock().taken())
+        let mut count = self.lock();
+        count.acknowledged = count.taken();
+        to_wire_count(count.acknowledged)
     }
 
     /// Waits until all stanzas are safe. There is only one waiter: a second call makes the first one return.
@@ -711,6 +714,20 @@ mod tests {
         tokens.close().await;
         tokens.count_message(Bytes::new()).done();
         before.done();
+        assert_eq!(tokens.last_count(), 1);
+    }
+
+    #[tokio::test]
+    async fn last_count_stops_before_a_refused_message_but_does_not_go_back() {
+        let tokens = new_tokens(0, &Arc::new(Outbox::new(1_000)));
+        let messages = [tokens.count_message(Bytes::new()), tokens.count_message(Bytes::new())];
+        messages[0].note_safe();
+        tokens.close().await;
+        assert_eq!(tokens.last_count(), 1);
+        for message in messages {
+            message.refuse(|| ());
+            message.done();
+        }
         assert_eq!(tokens.last_count(), 1);
     }
 
