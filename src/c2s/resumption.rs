@@ -159,8 +159,8 @@ impl PendingClient<'_> {
             let found = match answer {
                 StreamAnswer::Found(found) => found,
                 StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
-                StreamAnswer::WrongCount { handled, sent } => {
-                    return Err(ack::failed_count(handled, request.h, sent));
+                StreamAnswer::WrongCount { sent, .. } => {
+                    return Err(ack::failed_count(request.h, sent));
                 }
                 StreamAnswer::Unknown
                 | StreamAnswer::Moved(_)

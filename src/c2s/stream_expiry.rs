@@ -11,7 +11,7 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_router::extension::StreamEnd;
 use jabiru_router::resumption::DISCONNECTED_AFTER;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Role, StreamEvent, StreamFacts};
 use jabiru_util::drain::ShutdownWatch;
@@ -192,12 +192,18 @@ impl C2sListener {
     ) -> bool {
         let has_silent_side = facts.open_fork(acknowledged).is_some()
             || facts.adoption().is_some_and(|from| from.is_silent);
+        // The other nodes may have given this node up, and adopted the session. That records no fork here.
+        let may_have_rival = self.cluster.standstill.is_unsettled()
+            || session.stream.awaits_merge()
+            || self.sessions.successor_of(session).is_some_and(|row| row.flags & CONTINUED != 0);
         let has_shared_stream = facts.adoption().is_some()
             || matches!(session.stream.role(), Role::Offered | Role::Contested);
-        // Without a silent node, a second session of the stream can be ahead only if the server has closed
-        // `session`. `sessions.local` tells the cases apart: it does not find a closed session, but still
-        // finds one that has expired or whose client has left.
-        has_silent_side || has_shared_stream && self.sessions.local(session.number).is_none()
+        // Otherwise, a second session of the stream can be ahead only if the server has closed `session`.
+        // `sessions.local` tells the cases apart: it does not find a closed session, but still finds one that
+        // has expired or whose client has left.
+        has_silent_side
+            || may_have_rival
+            || has_shared_stream && self.sessions.local(session.number).is_none()
     }
 }
 

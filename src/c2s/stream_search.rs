@@ -106,7 +106,8 @@ pub(super) enum StreamAnswer {
     Ended(u32),
     /// Another connection has resumed the stream meanwhile.
     Taken,
-    /// The client's count is impossible. The stream can still be resumed with a valid count.
+    /// The client's count is impossible. The stream can still be resumed with a valid count. The client must
+    /// not be told `handled`: it may have gone on in another session. Only nodes of 0.3.0 read that field.
     WrongCount {
         handled: u32,
         sent: u32,

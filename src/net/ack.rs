@@ -86,8 +86,8 @@ pub fn failed_after(h: u32) -> Bytes {
 }
 
 /// `<failed/>` for a peer that wants to resume with the impossible count `h`, after `sent` stanzas.
-/// This server has handled `handled` of the peer's.
-pub fn failed_count(handled: u32, h: u32, sent: u32) -> Bytes {
+/// The element does not have this server's count: the peer may be right, and this side's counts outdated.
+pub fn failed_count(h: u32, sent: u32) -> Bytes {
     let errors = jabiru_xmpp::namespaces::STANZA_ERRORS;
     let detail = match h.wrapping_sub(sent) < u32::MAX / 2 {
         true => format!(
@@ -96,7 +96,7 @@ pub fn failed_count(handled: u32, h: u32, sent: u32) -> Bytes {
         false => String::new(),
     };
     format!(
-        "<failed xmlns='{STREAM_MANAGEMENT}' h='{handled}'>\
+        "<failed xmlns='{STREAM_MANAGEMENT}'>\
          <undefined-condition xmlns='{errors}'/>{detail}</failed>"
     )
     .into()

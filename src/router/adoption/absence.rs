@@ -559,6 +559,8 @@ impl Absences {
     /// `catch_up` brings the missed messages. Returns `true` if `session` was ended instead.
     fn go_on_unmerged(&self, session: &BoundSession) -> bool {
         if session.stream.adoption().is_some() || self.has_logged_out(session) {
+            // the other session may have told the client a higher count, and an offered one leaves no count
+            session.stream.apply(StreamEvent::Offer);
             return self.end(session);
         }
         if let Some(session) = self.modules.sessions.local(session.number)

@@ -439,7 +439,8 @@ fn bad_resumptions_leave_an_adopted_session_alone() {
     assert!(foreign.contains("<item-not-found") && !foreign.contains(" h="), "{foreign}");
     let too_high = ask_to_resume(&nodes, 2, &romeo.id, 100_000).read_until("</failed>");
     assert!(too_high.contains("<handled-count-too-high"), "{too_high}");
-    assert_eq!(attribute(&too_high, " h"), "1");
+    // no count of the server: the client might have gone on elsewhere, and been told a higher one
+    assert!(too_high.contains(&format!("<failed xmlns='{SM}'>")), "{too_high}");
     resume(&mut romeo, &nodes, 1);
     send_numbered(&mut romeo.raw, "juliet@localhost", 1);
     romeo.raw.send(b"</stream:stream>");
