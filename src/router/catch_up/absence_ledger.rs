@@ -317,6 +317,13 @@ impl Ledger {
     }
 }
 
+/// Whether `member` has begun to leave without having served, as the process of a replaced node does. It may
+/// bring messages, although no absence is recorded under its temporary name.
+pub(super) fn leaves_without_serving(member: &ClusterMember, former: &ClusterMembers) -> bool {
+    member.state == NodeState::Leaving
+        && former.get(member.node.id).is_none_or(|same| same.state == NodeState::Joining)
+}
+
 /// The future time to store at `now` as the end of an absence that still lasts (see `LEAD_MICROS`).
 fn end_ahead(period: Period, now: u64) -> u64 {
     now + 2 * LEAD_MICROS + now.saturating_sub(period.first) / 8
@@ -483,6 +490,18 @@ mod tests {
         let (serving, joining) = (NodeState::Serving, NodeState::Joining);
         let meetings = [(serving, serving), (serving, joining), (joining, serving)];
         assert_eq!(meetings.map(owes), [true, false, false]);
+    }
+
+    #[test]
+    fn replaced_process_is_noticed_once_and_an_ordinary_stop_is_not() {
+        let is_noticed = |before: Option<NodeState>| {
+            let others = before.map(|state| member('b', state));
+            let former = ClusterMembers::new(member('a', NodeState::Serving), others);
+            leaves_without_serving(&member('b', NodeState::Leaving), &former)
+        };
+        let states = [NodeState::Joining, NodeState::Serving, NodeState::Leaving];
+        assert_eq!(states.map(Some).map(is_noticed), [true, false, false]);
+        assert!(is_noticed(None));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::absence_ledger::{Absence, Ledger, Testimony};
+use super::absence_ledger::{Absence, Ledger, Testimony, leaves_without_serving};
 use crate::RouterRef;
 use crate::archive::period::Period;
 use crate::extension::Modules;
@@ -160,6 +160,9 @@ impl Separations {
         } else if !may_owe {
             arrived.clear();
         }
+        // a replaced process sends `MEETING`, but perhaps before it is a member here and is asked for periods
+        let replaced = present.others().filter(|one| leaves_without_serving(one, &former));
+        arrived.extend(replaced.map(|one| one.node.id));
         arrived
     }
 
