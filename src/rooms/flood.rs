@@ -12,7 +12,7 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::{Affiliation, Role};
 use crate::config::Config;
-use crate::handler::{Origin, RoomHandler, finish_step, stanza_output};
+use crate::handler::{Origin, RoomHandler, finish_plain_step, stanza_output};
 use crate::metrics;
 use crate::occupancy::departures::slice_count;
 use crate::parts::rates::Traffic;
@@ -117,6 +117,5 @@ pub(super) fn announce_withheld_presence(
         }
         step.outputs.extend(stanzas::presence_to_others(state, &occupant, &details));
     }
-    let was_persistent = state.stored.settings.is_persistent;
-    finish_step(state, step, was_persistent)
+    finish_plain_step(state, step)
 }

@@ -212,6 +212,12 @@ pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent:
     RoomStep { has_room_ended: !state.exists(), row_action, ..step }
 }
 
+/// Like [`finish_step`], for a step that does not change whether the room is persistent.
+pub(super) fn finish_plain_step(state: &mut RoomState, step: RoomStep) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    finish_step(state, step, was_persistent)
+}
+
 impl RoomHandler<'_> {
     fn dispatch(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;

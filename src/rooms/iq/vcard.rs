@@ -15,7 +15,7 @@ use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, MUC, VCARD, VCARD_UPDATE};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::affiliation::Affiliation;
-use crate::handler::{RoomHandler, RoomInput, finish_step, stanza_output};
+use crate::handler::{RoomHandler, RoomInput, finish_plain_step, stanza_output};
 use crate::limits::VCARD_LIMIT;
 use crate::stanzas;
 use crate::state::RoomState;
@@ -76,8 +76,7 @@ pub fn announce_vcard(state: &mut RoomState, request: &RoomInput, vcard: &Bytes)
     ];
     let outputs = result.into_iter().chain(to_all).collect();
     let step = RoomStep { outputs, ..RoomStep::new(request.dedup_id) };
-    let was_persistent = state.stored.settings.is_persistent;
-    finish_step(state, step, was_persistent)
+    finish_plain_step(state, step)
 }
 
 impl RoomHandler<'_> {

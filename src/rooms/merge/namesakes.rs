@@ -22,7 +22,7 @@ use jabiru_store::merge::fields::without_field_times;
 use jabiru_store::reads::owner_rows::OwnerRows;
 use jabiru_xmpp::jid::Jid;
 
-use crate::handler::finish_step;
+use crate::handler::finish_plain_step;
 use crate::merge::{become_stored_room, dismissal};
 use crate::parts::StoredRoom;
 use crate::parts::creation::Creation;
@@ -333,6 +333,5 @@ pub(crate) fn turn_away(state: &mut RoomState, other: &RoomState, dedup_id: Dedu
         step.outputs.push(dismissal(&occupant.address, jids));
     }
     state.fork = None;
-    let is_persistent = state.stored.settings.is_persistent;
-    finish_step(state, step, is_persistent)
+    finish_plain_step(state, step)
 }

@@ -15,7 +15,7 @@ use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::Jid;
 
 use crate::affiliation::Role;
-use crate::handler::finish_step;
+use crate::handler::finish_plain_step;
 use crate::merge::entry_role;
 use crate::parts::creation::Creation;
 use crate::parts::{LostSession, Occupant, OccupantSession};
@@ -161,8 +161,7 @@ pub(crate) fn confirm_lost<'a>(
         return None;
     }
     let changes = state.confirm_recalled(known);
-    let is_persistent = state.stored.settings.is_persistent;
-    Some(finish_step(state, RoomStep { changes, ..RoomStep::new(dedup_id) }, is_persistent))
+    Some(finish_plain_step(state, RoomStep { changes, ..RoomStep::new(dedup_id) }))
 }
 
 /// Adds a session to the room. Returns `None` if the session is there already, or is not allowed in.
@@ -218,6 +217,5 @@ pub(crate) fn readmit(
         outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(own.to_vec()), presence.write()));
     }
     let step = RoomStep { changes: vec![change], outputs, ..RoomStep::new(dedup_id) };
-    let is_persistent = state.stored.settings.is_persistent;
-    Some(finish_step(state, step, is_persistent))
+    Some(finish_plain_step(state, step))
 }

@@ -5,7 +5,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
 
 use crate::affiliation::{Affiliation, Role};
-use crate::handler::finish_step;
+use crate::handler::{finish_plain_step, finish_step};
 use crate::merge::{apply_merged_changes, entry_role, update_occupant};
 use crate::messages::history::drop_former_messages;
 use crate::parts::{AffiliationEntry, Occupant};
@@ -74,8 +74,7 @@ pub(crate) fn apply_rows(
             update_occupant(state, occupant, (Role::None, 321), &mut step);
         }
     }
-    let was_persistent = state.stored.settings.is_persistent;
-    finish_step(state, step, was_persistent)
+    finish_plain_step(state, step)
 }
 
 /// Restores an owner if a merge has left the room without one, because each side of the split has removed a

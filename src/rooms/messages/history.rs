@@ -18,7 +18,7 @@ use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
 
 use crate::config::Config;
-use crate::handler::finish_step;
+use crate::handler::finish_plain_step;
 use crate::limits::ROOM_BYTES_MAX;
 use crate::messages::retraction::copy_of;
 use crate::messages::sets_subject;
@@ -159,8 +159,7 @@ pub(crate) fn send_late(
 ) -> Option<RoomStep> {
     let outputs = vec![RoomOutput::Stanza(RoomRecipients::All, message)];
     let step = RoomStep { outputs, ..RoomStep::new(dedup_id) };
-    let is_persistent = state.stored.settings.is_persistent;
-    (!state.has_processed(dedup_id)).then(|| finish_step(state, step, is_persistent))
+    (!state.has_processed(dedup_id)).then(|| finish_plain_step(state, step))
 }
 
 /// The deduplication id of a message that `room` has sent, read from the message's stanza id. In a room
@@ -281,8 +280,7 @@ pub(crate) fn replace_history(
         return None;
     }
     let step = RoomStep { changes: set_history(state, merged), ..RoomStep::new(dedup_id) };
-    let is_persistent = state.stored.settings.is_persistent;
-    Some(finish_step(state, step, is_persistent))
+    Some(finish_plain_step(state, step))
 }
 
 /// The history without the messages that `erasures` select. `None` if no message is removed.

@@ -5,7 +5,7 @@
 use jabiru_session_manager::dedup::DedupId;
 
 use crate::affiliation::Affiliation;
-use crate::handler::{RoomHandler, finish_step};
+use crate::handler::{RoomHandler, finish_plain_step};
 use crate::parts::Occupant;
 use crate::stanzas::fan_out::STANZAS_MAX;
 use crate::stanzas::{self, PresenceDetails};
@@ -40,6 +40,5 @@ pub(crate) fn announce_departures(state: &mut RoomState, dedup_id: DedupId) -> R
         state.apply(&change);
         step.changes.push(change);
     }
-    let was_persistent = state.stored.settings.is_persistent;
-    finish_step(state, step, was_persistent)
+    finish_plain_step(state, step)
 }
