@@ -238,16 +238,23 @@ fn envelope_with_unreadable_marks_is_refused() {
     assert!(!is_read(&[1, 1]), "there is no such stanza");
 }
 
+/// Checks that the encoded fork of `state` ends with `suffix`, and restores it into a new room.
+#[track_caller]
+fn restored_copy(state: &RoomState, suffix: &[u8]) -> RoomState {
+    let sent = state.encode_fork();
+    assert!(sent.ends_with(suffix));
+    assert_eq!(Fork::decode(&sent), state.fork);
+    let mut copy = RoomState::new(room(), stored_room());
+    copy.restore(&sent);
+    copy
+}
+
 #[test]
 fn founder_follows_the_fork_where_released_versions_ignore_it() {
     let mut state = RoomState::new(room(), stored_room());
     state.founder = Founder(0x0403_0201);
     for _ in 0..2 {
-        let sent = state.encode_fork();
-        assert!(sent.ends_with(&[1, 2, 3, 4, 0xff]));
-        assert_eq!(Fork::decode(&sent), state.fork);
-        let mut copy = RoomState::new(room(), stored_room());
-        copy.restore(&sent);
+        let copy = restored_copy(&state, &[1, 2, 3, 4, 0xff]);
         assert_eq!(copy, state);
         state.begin_fork("n1");
     }
@@ -259,11 +266,7 @@ fn creation_precedes_the_founder_behind_the_fork() {
     state.founder = Founder(1);
     state.home.creation = Creation(7);
     for _ in 0..2 {
-        let sent = state.encode_fork();
-        assert!(sent.ends_with(&[7, 0, 0, 0, 0xff, 1, 0, 0, 0, 0xff]));
-        assert_eq!(Fork::decode(&sent), state.fork);
-        let mut copy = RoomState::new(room(), stored_room());
-        copy.restore(&sent);
+        let copy = restored_copy(&state, &[7, 0, 0, 0, 0xff, 1, 0, 0, 0, 0xff]);
         assert_eq!((copy.founder, copy.home.creation), (Founder(1), Creation(7)));
         state.begin_fork("n1");
     }
@@ -274,11 +277,7 @@ fn times_of_load_and_merge_follow_the_counts_where_released_versions_ignore_them
     let mut state = RoomState::new(room(), stored_room());
     (state.home.unread_before, state.home.merged_micros) = (300, 7);
     for round in 0..3 {
-        let sent = state.encode_fork();
-        assert!(sent.ends_with(&[0, 0xac, 2, 7]));
-        assert_eq!(Fork::decode(&sent), state.fork);
-        let mut copy = RoomState::new(room(), stored_room());
-        copy.restore(&sent);
+        let copy = restored_copy(&state, &[0, 0xac, 2, 7]);
         assert_eq!((copy.home.unread_before, copy.home.merged_micros), (300, 7), "{round}");
         match round {
             0 => assert!(state.home.rates.admit(&romeo().bare(), Traffic::Message, 60, 1)),
@@ -292,11 +291,7 @@ fn unstored_tags_follow_the_times_to_another_node() {
     let mut state = RoomState::new(room(), stored_room());
     state.home.unstored_tags = vec![(300, 7)];
     for _ in 0..2 {
-        let sent = state.encode_fork();
-        assert!(sent.ends_with(&[0, 0, 0, 1, 0xac, 2, 7]));
-        assert_eq!(Fork::decode(&sent), state.fork);
-        let mut copy = RoomState::new(room(), stored_room());
-        copy.restore(&sent);
+        let copy = restored_copy(&state, &[0, 0, 0, 1, 0xac, 2, 7]);
         assert_eq!(copy.home.unstored_tags, state.home.unstored_tags);
         state.begin_fork("n1");
     }
