@@ -19,6 +19,12 @@ const DOUBT: &str = "count is in doubt";
 /// How long a successor waits for the queue of a lost predecessor, as in `router/adoption/absence.rs`.
 const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// How long a handover can go on after `<resumed/>`, if the links have no delay. Unmeasured default.
+const HANDOVER_REST_MAX: Duration = Duration::from_millis(5);
+
+/// How many link delays add to [`HANDOVER_REST_MAX`]. Measured with 40 ms: more than 3, and fewer than 8.
+const HANDOVER_REST_HOPS: u32 = 8;
+
 /// The new sessions of a run, apart from the first of each device. Each is counted once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Logins {
@@ -150,6 +156,24 @@ fn follows_broken_handover(history: &History, setback: &Setback) -> bool {
     })
 }
 
+/// Whether the stream was still moving to a node when that node was cut off. A stay ends with `<resumed/>`,
+/// but the handover ends later. The successor then waits in vain for a merge, and ends the stream.
+fn follows_cut_during_handover(history: &History, setback: &Setback) -> bool {
+    let rest = HANDOVER_REST_MAX + history.link_delay * HANDOVER_REST_HOPS;
+    faults_met(history, setback).into_iter().any(|past| {
+        let start = past.time.start;
+        let wait_end = start + MERGE_TIME_MAX;
+        let has_just_left = |stay: &Stay| {
+            !past.nodes.contains(&stay.node)
+                && stay.until.is_some_and(|at| (start - rest..=start).contains(&at))
+        };
+        matches!(past.fault, Fault::Isolate | Fault::Split)
+            && past.time.end > wait_end
+            && (wait_end..wait_end + MEETING_TIME_MAX * 2).contains(&setback.at)
+            && setback.stays.iter().any(has_just_left)
+    })
+}
+
 /// Whether a setback is allowed: a second fault has begun before the cluster recovered, or the device has
 /// lost its node, or it has moved to or from a struck one.
 fn is_allowed(history: &History, setback: &Setback) -> bool {
@@ -157,6 +181,7 @@ fn is_allowed(history: &History, setback: &Setback) -> bool {
     let nodes = BTreeSet::from_iter(recent_stays(history, setback).map(|stay| stay.node));
     onset.is_some_and(|onset| !onset.is_alone)
         || follows_broken_handover(history, setback)
+        || follows_cut_during_handover(history, setback)
         || faults_met(history, setback)
             .iter()
             .any(|past| nodes.len() > 1 || takes_node_away(past.fault))
@@ -252,6 +277,25 @@ mod tests {
             history.onsets.push(Onset { at: time(11), is_alone });
             history.onsets.push(Onset { at: time(14), is_alone: true });
             assert_eq!(needless_setbacks(&history).len(), violations, "{left} {is_alone} {login}");
+        }
+    }
+
+    #[test]
+    fn long_cut_allows_a_login_if_the_stream_was_still_moving_to_that_node() {
+        for (from, to, left, end, login, violations) in [
+            (2, 1, 9, 20, 16, 0),
+            (2, 1, 8, 20, 16, 1),
+            (1, 2, 9, 20, 16, 1),
+            (2, 1, 9, 14, 16, 1),
+            (2, 1, 9, 20, 14, 1),
+            (2, 1, 9, 20, 19, 1),
+        ] {
+            let stays = [stay(from, 0, Some(left)), stay(to, left, None)];
+            let mut history = history(Fault::Isolate, &stays);
+            history.link_delay = Duration::from_millis(125);
+            history.faults[0].time.end = time(end);
+            history.devices[0].setbacks[0].at = time(login);
+            assert_eq!(needless_setbacks(&history).len(), violations, "{to} {left} {end} {login}");
         }
     }
 
