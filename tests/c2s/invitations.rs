@@ -1,13 +1,14 @@
 //! Invitations (XEP-0401, XEP-0445, XEP-0379) and approval by administrators, as clients use them.
 
 use std::thread;
+use std::time::Duration;
 
-use jabiru_simulator::simulated;
+use jabiru_simulator::{disk, simulated};
 
 use crate::ad_hoc_commands::{COMMANDS, command_at, form, session_id};
 use crate::registration::{log_in, open_stream, registration, send_iq};
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{Node, Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for, wait_within};
 
 const USERS_INVITE: &str = "[invitations]\naccounts = \"users\"\n";
 
@@ -139,6 +140,37 @@ fn invitation_creates_one_account_while_nodes_are_killed() {
         nodes.wait_until_all_agree();
     }
     assert_eq!(nodes.list[0].accounts().len(), 4);
+}
+
+#[test]
+fn inviter_becomes_a_contact_although_the_node_is_killed_during_the_registration() {
+    simulated!();
+    let mut nodes = Nodes::start(1);
+    nodes.account("romeo", "secret");
+    let node = &mut nodes.list[0];
+    let link = node.jabiru(&["invite", "--contact", "romeo@localhost"], "");
+    let mut raw = open_stream(node);
+    send_iq(&mut raw, "type='set'", &preauth(&token(&link)));
+    // the account and each of the two rosters take a sync
+    disk::set_sync_time(&node.folder, Duration::from_millis(500));
+    raw.send(
+        format!("<iq type='set' id='x'>{}</iq>", registration("juliet", "balcony1")).as_bytes(),
+    );
+    wait_for("the account exists", || node.accounts().len() == 2);
+    node.kill();
+    disk::set_sync_time(&node.folder, Duration::ZERO);
+    node.start();
+
+    // the client does not repeat its registration, which counts as abandoned after a minute
+    wait_within(Duration::from_secs(120), "the inviter is a contact", || {
+        let state = node.subscription_state("juliet@localhost", "romeo@localhost");
+        state.is_some_and(|(subscription, _)| subscription == "both")
+    });
+    for (user, password) in [("juliet", "balcony1"), ("romeo", "secret")] {
+        let mut client = log_in(node, user, password, "a");
+        let roster = send_iq(&mut client, "type='get'", "<query xmlns='jabber:iq:roster'/>");
+        assert!(roster.contains("subscription='both'"), "{user}: {roster}");
+    }
 }
 
 #[test]

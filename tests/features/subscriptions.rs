@@ -622,6 +622,36 @@ fn subscriptions_are_merged_after_a_split() {
 }
 
 #[test]
+fn text_of_a_group_without_an_archive_reaches_the_other_side_of_a_split() {
+    simulated!();
+    let nodes = start(3, &["ann", "bob"]);
+    let room = room_at(0, &nodes);
+    create_group(&nodes, &room, &["bob"]);
+    let (near, far) = (&nodes.list[0], &nodes.list[1]);
+    let name = room.split('@').next().expect("a name");
+    near.jabiru(&["ctl", "change_room_option", name, SERVICE, "mam", "false"], "");
+    let (mut ann, mut bob) = (online(near, "ann", "desk"), online(far, "bob", "desk"));
+    bob.read_until("jabber:x:conference");
+    wait_for_sessions(&nodes, 2);
+    say(&mut ann, &room, "before");
+    bob.read_until("<body>before</body>");
+    nodes.wait_until_all_agree();
+    for other in &nodes.list[1..] {
+        network::cut(near.placement.host, other.placement.host);
+        network::cut(other.placement.host, near.placement.host);
+    }
+    nodes.wait_until_those_agree(&[0]);
+    nodes.wait_until_those_agree(&[1, 2]);
+    say(&mut ann, &room, "during");
+    network::heal_all();
+    nodes.wait_until_all_agree();
+
+    assert_eq!(bodies(&bob.read_until("<body>during</body>")), ["during"]);
+    say(&mut ann, &room, "after");
+    assert_eq!(bodies(&bob.read_until("<body>after</body>")), ["after"]);
+}
+
+#[test]
 fn own_archive_has_the_messages_of_subscribed_rooms() {
     simulated!();
     let nodes = start(3, &["ann", "bob"]);

@@ -9,6 +9,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use jabiru::cluster::members::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use jabiru::cluster::support::hash::stable_hash;
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpListener, TcpStream};
@@ -292,6 +294,27 @@ fn a_session_whose_node_was_taken_for_lost_starts_again() {
     wait_for("the session is reported again", || has(&[START, END, START]));
     romeo.send(b"</stream:stream>");
     wait_for("its true end is reported", || has(&[START, END, START, END]));
+}
+
+#[test]
+fn a_new_account_is_reported_although_its_home_node_is_killed() {
+    simulated!();
+    let (receiver, mut nodes, _, _secret) = Receiver::start(3, r#"events = ["account.created"]"#);
+    let names: Vec<NodeName> =
+        nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+    let is_at_first = |jid: &String| home_node(jid.as_bytes(), names.iter()) == names.first();
+    let account = (0..999).map(|number| format!("u{number}@localhost")).find(is_at_first);
+    let account = account.expect("an account with this home node");
+    // the other disks confirm the account, but the event waits for the disk of the home node
+    disk::set_sync_time(&nodes.list[0].folder, Duration::from_secs(2));
+    let mut process = nodes.list[0].take_process();
+    let (home, other) = (&nodes.list[0], &nodes.list[1]);
+    thread::scope(|scope| {
+        scope.spawn(|| home.run(&["user", "add", &account], "secret"));
+        wait_for("the account exists", || other.accounts().contains(&account));
+        process.kill();
+    });
+    wait_for("the account is reported", || receiver.kinds_of(&account) == ["account.created"]);
 }
 
 #[test]
