@@ -14,6 +14,7 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, CONTINUED};
 use jabiru_session_manager::stream_life::whereabouts::StreamExit;
 use jabiru_session_manager::stream_life::{Role, StreamEvent, StreamFacts};
+use jabiru_session_manager::written_stanza::is_temporary_message_error;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::catch_panic;
 use jabiru_xmpp::jid::BareJid;
@@ -160,7 +161,11 @@ impl C2sListener {
         let Some(mirror) = session.mirror() else { return };
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let acknowledged = mirror.copy(|copy| copy.acknowledged);
-        if !self.may_have_gone_on_elsewhere(session, &facts, acknowledged) {
+        // The server's count includes refused messages. A client that has missed the error would not send
+        // such a message again, so it gets no count. A lower count will not do: it may know the higher one.
+        let may_miss_error =
+            mirror.copy(|copy| copy.stanzas().any(|(bytes, _)| is_temporary_message_error(bytes)));
+        if !may_miss_error && !self.may_have_gone_on_elsewhere(session, &facts, acknowledged) {
             let exit = StreamExit::ended(&mirror.client_tokens);
             self.whereabouts.note_exit(&facts.id, session.jid.bare(), exit);
         }

@@ -24,6 +24,13 @@ pub(crate) fn behind_tag(xml: &[u8]) -> &[u8] {
     memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
 }
 
+/// Whether `stanza` is an error of type `wait` for a message, in the form that this server writes.
+pub fn is_temporary_message_error(stanza: &[u8]) -> bool {
+    StanzaClass::of(stanza).is_message()
+        && written_attribute(stanza, b" type='") == b"error"
+        && memchr::memmem::find(stanza, b"<error type='wait'").is_some()
+}
+
 /// Whether `stanza` is an answer to a session's IQ request, or a push of its roster or block list. Such a
 /// stanza must not go to the client's next session, which would mistake it for the answer to its own request
 /// with the same id, or for the latest state of the list.

@@ -167,6 +167,24 @@ fn expired_session_loses_and_duplicates_nothing() {
     assert_eq!(message_numbers(&romeo.received), [1, 2]);
 }
 
+#[test]
+fn client_that_has_missed_a_temporary_error_is_told_no_count() {
+    simulated!();
+    let nodes = start_with(1, "", "[session_manager]\noffline_messages_max = 2");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    for number in 1..=3 {
+        send_numbered(&mut romeo.raw, "juliet@localhost", number);
+    }
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    // the client does not count what it reads here, as if it were lost with the connection
+    let lost = romeo.raw.read_until("h='4'");
+    assert!(lost.contains("type='wait'"), "{lost}");
+    let _replacement = ResumableClient::online(&nodes, 0, "garden");
+    romeo.raw.read_until_closed();
+    let failed = romeo.resume(&nodes, 0);
+    assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
+}
+
 /// The other occupants must not be told that the client was removed (status 333) because of the room's
 /// messages that it has not acknowledged.
 #[test]
