@@ -212,6 +212,17 @@ impl Membership {
         true
     }
 
+    /// Whether the process `id`, which was lost for `cause`, may still serve clients. A later process
+    /// with its name proves nothing, because that one may run on another machine.
+    pub(super) fn may_still_run(&self, id: NodeId, cause: DepartureCause) -> bool {
+        let reset = self.peers.get(&id).and_then(|peer| peer.reset);
+        match cause {
+            DepartureCause::Silent | DepartureCause::Unreachable => true,
+            DepartureCause::Replaced => !reset.is_some_and(|reset| reset.refused),
+            DepartureCause::Stopped | DepartureCause::Killed | DepartureCause::Removed => false,
+        }
+    }
+
     /// Schedules the next connection attempt after a failed one, with a random delay.
     pub(super) fn connect_failed(&mut self, now: Moment, id: NodeId, failure: DialFailure) {
         let spread = self.random_fraction();

@@ -475,7 +475,7 @@ impl ClusterCore {
     fn note_silence(&mut self, change: &MembershipChange) {
         match *change {
             MembershipChange::Show(id, _) => self.silent.retain(|silent| *silent != id),
-            MembershipChange::Hide(id, DepartureCause::Silent | DepartureCause::Unreachable) => {
+            MembershipChange::Hide(id, cause) if self.membership.may_still_run(id, cause) => {
                 self.silent.insert(0, id);
                 self.silent.truncate(self.settings.nodes_max);
             }
@@ -733,7 +733,7 @@ fn send_on_path(
 mod tests {
     use bytes::Bytes;
 
-    use super::super::core::core_events::LinkOrigin;
+    use super::super::core::core_events::{DialFailure, LinkOrigin};
     use super::super::core::envelope_token::EnvelopeToken;
     use super::super::core::progress::Progress;
     use super::super::ephemeral_rows::{EphemeralRow, EphemeralTableKind, SessionRow};
@@ -1106,6 +1106,27 @@ mod tests {
         assert!(others.iter().all(|other| alone.is_silent(other.id)));
         let heard_at = alone.last_heard(others[0].id).expect("it was a member");
         assert!(heard_at.millis() < 1_000, "it has never answered");
+    }
+
+    #[test]
+    fn replaced_process_is_silent_unless_its_host_has_refused_a_connection() {
+        let is_silent = |failure: Option<DialFailure>| {
+            let tables = Arc::new(EphemeralTables::new(1));
+            let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
+            let former = node(2, "b");
+            let link = open_link(&mut core, &former, 1);
+            if let Some(failure) = failure {
+                let failed = CoreEvent::ConnectFailed { peer: former.id, failure };
+                core.handle(Moment::START, CoreEvent::LinkLost { link }, &mut Vec::new());
+                core.handle(Moment::START, failed, &mut Vec::new());
+            }
+            open_link(&mut core, &node(3, "b"), 2);
+            assert!(!core.members().contains(former.id));
+            core.members().is_silent(former.id)
+        };
+        assert!(is_silent(None));
+        assert!(is_silent(Some(DialFailure::Unreachable)));
+        assert!(!is_silent(Some(DialFailure::Refused)));
     }
 
     #[test]
