@@ -43,10 +43,10 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::{consume_budget, yield_now};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::copy::SessionCopy;
-use crate::copy::mirror::BackupLink;
+use crate::copy::mirror::{BackupLink, COPY_TIME_MAX};
 use crate::delivery_token::DeliveryToken;
 use crate::session::{BoundSession, SessionNumber};
 use crate::session_description::SessionDescription;
@@ -168,6 +168,15 @@ impl SessionBackups {
         }
         let held = token.into_held();
         self.links.read().iter().for_each(|link| link.hold(&held));
+    }
+
+    /// Waits until the backup nodes have all steps so far, but no longer than `COPY_TIME_MAX`.
+    pub async fn wait_until_mirrored(&self) {
+        let (on_mirrored, mirrored) = oneshot::channel::<()>();
+        let held: Held = Arc::new(on_mirrored);
+        self.links.read().iter().for_each(|link| link.hold(&held));
+        drop(held);
+        let _ = timeout(COPY_TIME_MAX, mirrored).await;
     }
 
     /// Applies a batch of steps from the node `from` to the copies of that node's sessions.

@@ -121,8 +121,12 @@ impl Erasures {
             let late = usize::from(telling == Telling::Late);
             this.late_count.send_modify(|count| *count += late);
             spawn(async move {
-                reply.send(&this.hear(erasures, telling).await);
+                let result = this.hear(erasures, telling).await;
                 this.late_count.send_modify(|count| *count -= late);
+                // The copies of the sessions must lose the texts too. A node that adopts a session cannot
+                // tell whether a message without an archive id is older than the erasure, and keeps it.
+                this.router.adoption.backups.wait_until_mirrored().await;
+                reply.send(&result);
             });
         });
     }

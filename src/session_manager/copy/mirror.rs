@@ -36,7 +36,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// Upper bound of [`SessionMirror::wait_for_copy`], in case the backup node does not answer but is not lost
 /// yet. This is an unmeasured default, below the 5 s for which Smack waits for an answer.
-const COPY_TIME_MAX: Duration = Duration::from_secs(4);
+pub(crate) const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The link over which this node sends the steps of its sessions to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;

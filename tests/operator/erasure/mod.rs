@@ -113,6 +113,31 @@ fn message_that_follows_a_clearing_is_delivered_after_the_loss_of_a_node() {
 }
 
 #[test]
+fn destroyed_group_without_an_archive_leaves_the_queues_of_a_node_that_dies_at_once() {
+    simulated!(0..8);
+    let mut site = site("");
+    create_group(&site);
+    site.node(0)
+        .jabiru(&["ctl", "change_room_option", "hall", "conference.localhost", "mam", "false"], "");
+    let mut desk = site.log_in(1, "tybalt", "desk");
+    desk.send(enter(&format!("{ROOM}/desk")).as_bytes());
+    desk.read_until("<subject");
+    let mut phone = site.phone(2, ("juliet", "phone"), 0, Some(ROOM));
+    phone.raw = None;
+    site.wait_until_asleep(1);
+    let message = format!("<message to='{ROOM}' type='groupchat'><body>insult</body></message>");
+    desk.send(message.as_bytes());
+    desk.read_until("insult");
+    site.delete(&format!("/rooms/{ROOM}"));
+    site.nodes.list[2].kill();
+    for other in [site.node(0), site.node(1)] {
+        wait_for("it is given up", || other.verdict().is_some_and(|it| it.starts_with("2 ")));
+    }
+    site.send(TYBALT, JULIET, "apology");
+    has(&phone.resume(site.node(0), "apology"), &["<resumed"], &["insult"]);
+}
+
+#[test]
 fn new_account_cannot_delete_the_messages_of_a_former_one_with_its_name() {
     simulated!();
     let site = site("");
