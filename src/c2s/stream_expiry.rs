@@ -161,11 +161,9 @@ impl C2sListener {
         let Some(mirror) = session.mirror() else { return };
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let acknowledged = mirror.copy(|copy| copy.acknowledged);
-        // The server's count includes refused messages. A client that has missed the error would not send
-        // such a message again, so it gets no count. A lower count will not do: it may know the higher one.
-        let may_miss_error =
-            mirror.copy(|copy| copy.stanzas().any(|(bytes, _)| is_temporary_message_error(bytes)));
-        if !may_miss_error && !self.may_have_gone_on_elsewhere(session, &facts, acknowledged) {
+        if !may_miss_error(session)
+            && !self.may_have_gone_on_elsewhere(session, &facts, acknowledged)
+        {
             let exit = StreamExit::ended(&mirror.client_tokens);
             self.whereabouts.note_exit(&facts.id, session.jid.bare(), exit);
         }
@@ -210,6 +208,14 @@ impl C2sListener {
             || may_have_rival
             || has_shared_stream && self.sessions.local(session.number).is_none()
     }
+}
+
+/// Whether the queue of `session` has a temporary error for a message. If so, a refusal to resume must not
+/// have the server's count: that includes the refused message, so the client would not send it again. A lower
+/// count will not do, because the client may know the higher one.
+pub(super) fn may_miss_error(session: &BoundSession) -> bool {
+    let Some(mirror) = session.mirror() else { return false };
+    mirror.copy(|copy| copy.stanzas().any(|(bytes, _)| is_temporary_message_error(bytes)))
 }
 
 /// The time at which the server noticed that `session` had lost its connection. Now, if it is connected.

@@ -44,7 +44,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::listener::C2sListener;
-use crate::stream_expiry::lost_at;
+use crate::stream_expiry::{lost_at, may_miss_error};
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// Asks a node for the description of a stream. If the node has the stream, it closes the old connection.
@@ -464,10 +464,17 @@ impl C2sListener {
             });
             if search.h.is_some() && !has_rival {
                 tokens.close().await;
+                if may_miss_error(session) {
+                    self.sessions.close_replaced(session);
+                    return Some(StreamAnswer::Unknown);
+                }
                 let exit = StreamExit::Refused(h, Arc::clone(tokens));
                 self.whereabouts.note_exit(&search.id, search.account.clone(), exit);
                 self.sessions.close_replaced(session);
                 return Some(StreamAnswer::Ended(tokens.last_count()));
+            }
+            if may_miss_error(session) {
+                return Some(StreamAnswer::Unknown);
             }
             return Some(StreamAnswer::Ended(handled));
         }

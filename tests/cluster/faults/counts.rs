@@ -134,6 +134,25 @@ fn refused_client_gets_its_messages_at_once_under_a_new_resource() {
     phone.read_until("word 2.");
 }
 
+#[test]
+fn client_that_has_missed_a_temporary_error_is_told_no_count_during_a_fork() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    let mut juliet = juliet(&nodes, own);
+    juliet.send(
+        b"<message type='error' id='refused' to='romeo@localhost/phone'><error type='wait'>\
+          <internal-server-error xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/></error></message>",
+    );
+    // written, but lost with the connection
+    phone.raw.read_until("<error type='wait'");
+    cut_off(&hosts, backup, &[own, third]);
+    phone.raw.send(FILLER);
+    nodes.wait_until_those_agree(&[own, third]);
+    for at in [third, own] {
+        assert_eq!(ask_briefly(&mut phone, &nodes, at), "failed");
+    }
+}
+
 /// The copy on the third node counts five stanzas, and the copy on the silent backup node counts four.
 #[test]
 fn client_is_refused_with_its_count_if_its_node_is_lost_during_a_fork() {
