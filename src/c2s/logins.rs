@@ -115,38 +115,32 @@ impl Logins {
 mod tests {
     use super::*;
 
-    #[track_caller]
-    fn check(account: Option<&str>, is_unknown: bool, failure: SaslFailure, expected: &str) {
+    fn log_line(account: Option<&str>, is_unknown: bool, failure: SaslFailure) -> String {
         let failed = FailedLogin { account: account.map(str::to_owned), is_unknown, failure };
         let address = IpAddr::from([192, 0, 2, 1]);
-        assert_eq!(FailedLoginLogLine { address, failed: &failed }.to_string(), expected);
+        FailedLoginLogLine { address, failed: &failed }.to_string()
     }
 
     #[test]
     fn failed_login_log_line_escapes_the_account() {
-        check(
-            Some("romeo@localhost"),
-            false,
-            SaslFailure::NotAuthorized,
-            "login failed: address=192.0.2.1 account=\"romeo@localhost\" reason=not-authorized",
+        assert_eq!(
+            log_line(Some("romeo@localhost"), false, SaslFailure::NotAuthorized),
+            "login failed: address=192.0.2.1 account=\"romeo@localhost\" reason=not-authorized"
         );
-        check(
-            None,
-            false,
-            SaslFailure::InvalidMechanism,
-            "login failed: address=192.0.2.1 account=- reason=invalid-mechanism",
+        assert_eq!(
+            log_line(None, false, SaslFailure::InvalidMechanism),
+            "login failed: address=192.0.2.1 account=- reason=invalid-mechanism"
         );
-        check(
-            Some("a\" reason=x\r\n\u{2028}\u{202e}\u{1b}[1m@im"),
-            true,
-            SaslFailure::NotAuthorized,
-            "login failed: address=192.0.2.1 account=\"a\\\" reason=x\\r\\n\\u{2028}\\u{202e}\\u{1b}[1m@im\" reason=no-such-account",
+        assert_eq!(
+            log_line(
+                Some("a\" reason=x\r\n\u{2028}\u{202e}\u{1b}[1m@im"),
+                true,
+                SaslFailure::NotAuthorized
+            ),
+            "login failed: address=192.0.2.1 account=\"a\\\" reason=x\\r\\n\\u{2028}\\u{202e}\\u{1b}[1m@im\" reason=no-such-account"
         );
         let long = "a".repeat(10_000);
-        let failed =
-            FailedLogin { account: Some(long), is_unknown: true, failure: SaslFailure::Aborted };
-        let line = FailedLoginLogLine { address: IpAddr::from([192, 0, 2, 1]), failed: &failed }
-            .to_string();
+        let line = log_line(Some(long.as_str()), true, SaslFailure::Aborted);
         assert!(line.len() < 400, "{line}");
     }
 

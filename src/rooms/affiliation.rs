@@ -121,15 +121,11 @@ mod tests {
     #[test]
     fn demotion_needs_a_sufficient_affiliation() {
         let words = ["none", "member", "admin", "owner"];
+        let read = |word: &str| Affiliation::read(word).expect("a word");
         let table = ["y...", "yy..", "yy..", "yyyy"];
-        for (actor, row) in words.iter().zip(table) {
-            for (other, expected) in words.iter().zip(row.chars()) {
-                let (actor_affiliation, other_affiliation) =
-                    (Affiliation::read(actor), Affiliation::read(other));
-                let may = may_demote(
-                    actor_affiliation.expect("a word"),
-                    other_affiliation.expect("a word"),
-                );
+        for (actor, row) in words.into_iter().zip(table) {
+            for (other, expected) in words.into_iter().zip(row.chars()) {
+                let may = may_demote(read(actor), read(other));
                 assert_eq!(may, expected == 'y', "{actor} {other}");
             }
         }

@@ -420,6 +420,8 @@ mod tests {
         let jids = || vec![Jid::parse("romeo@example.org/garden").expect("an address")];
         let jid = || Jid::parse("romeo@example.org").expect("an address");
         let pep_event = |access| EnvelopeCommand::PepEvent { node: "urn:n".into(), access };
+        let archive =
+            |party, time, is_repeated| EnvelopeCommand::Archive { party, time, is_repeated };
         for (name, command) in [
             ("seats", EnvelopeCommand::Sessions([session_ref, session_ref].into_iter().collect())),
             ("home", EnvelopeCommand::HomeNode { time: 1_790_000_000_000_000, is_repeated: true }),
@@ -439,30 +441,9 @@ mod tests {
             ("news: roster", pep_event(AccessModel::Roster(["Friends".to_owned()].into()))),
             ("news: whitelist", pep_event(AccessModel::Whitelist)),
             ("abroad", EnvelopeCommand::RemotePepClient),
-            (
-                "archive",
-                EnvelopeCommand::Archive {
-                    party: ArchiveParty::Sender,
-                    time: 300,
-                    is_repeated: true,
-                },
-            ),
-            (
-                "archive of another",
-                EnvelopeCommand::Archive {
-                    party: ArchiveParty::Recipient,
-                    time: 0,
-                    is_repeated: false,
-                },
-            ),
-            (
-                "archive of a reader",
-                EnvelopeCommand::Archive {
-                    party: ArchiveParty::RoomReader,
-                    time: 0,
-                    is_repeated: false,
-                },
-            ),
+            ("archive", archive(ArchiveParty::Sender, 300, true)),
+            ("archive of another", archive(ArchiveParty::Recipient, 0, false)),
+            ("archive of a reader", archive(ArchiveParty::RoomReader, 0, false)),
             ("room", EnvelopeCommand::Room(None)),
             ("room, of a session", EnvelopeCommand::Room(Some(session_ref))),
             ("hall", EnvelopeCommand::RoomReplica),

@@ -673,11 +673,8 @@ mod tests {
 
     fn new_tokens(received: u32, outbox: &Arc<Outbox<DeliveryToken>>) -> Arc<ClientTokens> {
         let jid = FullJid::parse("romeo@localhost/garden").expect("an address");
-        ClientTokens::new(
-            received,
-            outbox,
-            CountedClient { jid, lang: None, recovery: recovery_channel().0 },
-        )
+        let client = CountedClient { jid, lang: None, recovery: recovery_channel().0 };
+        ClientTokens::new(received, outbox, client)
     }
 
     /// The acknowledgements in the client's outbox. `ClientTokens` writes them there when all
@@ -749,10 +746,8 @@ mod tests {
             panic!("it is routed again")
         };
         assert_eq!((&abandoned.message[..], abandoned.tries), (&b"<message/>"[..], 1));
-        assert_eq!(
-            (abandoned.from.as_str(), abandoned.lang.as_deref()),
-            ("romeo@localhost/garden", Some("it"))
-        );
+        assert_eq!(abandoned.from.as_str(), "romeo@localhost/garden");
+        assert_eq!(abandoned.lang.as_deref(), Some("it"));
         assert!(abandoned.token.dedup_id() == Some(dedup_id) && !abandoned.token.is_awaited());
         abandoned.token.delivered();
         assert!(sent(&outbox).is_empty());

@@ -680,9 +680,8 @@ mod tests {
         }
 
         fn send_message(&self) -> DeliveryToken {
-            DeliveryToken::new(Duty::Client(
-                self.client_tokens.count_message(Bytes::from_static(b"<message/>")),
-            ))
+            let token = self.client_tokens.count_message(Bytes::from_static(b"<message/>"));
+            DeliveryToken::new(Duty::Client(token))
         }
 
         /// Whether all messages of the client are acknowledged.
@@ -850,10 +849,8 @@ mod tests {
         first.delivered();
         assert!(second.watch().0.strong_count() == 1 && client.recovered_message().is_none());
         second.forwarded();
-        assert!(
-            client.recovered_message().is_none() && !client.is_acknowledged(),
-            "the other message is not safe yet"
-        );
+        assert!(client.recovered_message().is_none());
+        assert!(!client.is_acknowledged(), "the other message is not safe yet");
         let copy = other_token.share().with_dedup_id(DedupId::from_bits(7));
         drop(copy);
         assert!(client.recovered_message().is_none(), "its other holder may still deliver it");

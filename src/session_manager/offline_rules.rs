@@ -96,11 +96,8 @@ mod tests {
     fn processing_hints_decide_about_offline_storage() {
         let chat = MessageType::Chat;
         check(chat, "<body>x</body><no-store xmlns='urn:xmpp:hints'/>", OfflineDecision::Bounce);
-        check(
-            chat,
-            "<body>x</body><no-permanent-store xmlns='urn:xmpp:hints'/>",
-            OfflineDecision::Store,
-        );
+        let not_permanent = "<body>x</body><no-permanent-store xmlns='urn:xmpp:hints'/>";
+        check(chat, not_permanent, OfflineDecision::Store);
         check(chat, "<no-store xmlns='urn:xmpp:hints'/><a xmlns='u'/>", OfflineDecision::Ignore);
         check(chat, "<store xmlns='urn:xmpp:hints'/>", OfflineDecision::Store);
         check(chat, "<no-copy xmlns='urn:xmpp:hints'/>", OfflineDecision::Ignore);

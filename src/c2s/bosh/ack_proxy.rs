@@ -169,10 +169,8 @@ mod tests {
         assert_eq!(proxy.handle_stream_element(&"<presence/>".into(), 3), AckProxyAction::Forward);
         assert_eq!(proxy.handle_stream_element(&sm("enabled"), 3), AckProxyAction::Discard);
         assert_eq!(proxy.handle_stream_element(&"<message/>".into(), 3), AckProxyAction::Forward);
-        assert_eq!(
-            (proxy.handle_stream_element(&sm("r"), 3), proxy.is_ack_requested()),
-            (AckProxyAction::Discard, true)
-        );
+        assert_eq!(proxy.handle_stream_element(&sm("r"), 3), AckProxyAction::Discard);
+        assert!(proxy.is_ack_requested());
         assert_eq!(proxy.acknowledge(3), None);
         assert_eq!(proxy.acknowledge(5), Some(ack::answer(2)));
         assert!(!proxy.is_ack_requested());

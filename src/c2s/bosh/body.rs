@@ -317,14 +317,8 @@ mod tests {
         let header = header.into();
         let parameters =
             BoshSessionParameters { header, hold: 1, wait, acknowledges: false, version: (1, 6) };
-        let expected = BoshBody {
-            rid: 4,
-            sid: None,
-            ack: None,
-            purpose: BoshPurpose::Begin(parameters),
-            payload: vec![],
-        };
-        assert_eq!(request, expected);
+        let purpose = BoshPurpose::Begin(parameters);
+        assert_eq!(request, BoshBody { rid: 4, sid: None, ack: None, purpose, payload: vec![] });
         let parameters = session_parameters("ack='1'");
         assert!(parameters.acknowledges && parameters.hold == 1);
         for (ver, expected) in [("1.5", (1, 5)), ("1.10", (1, 6)), ("2.0", (1, 6)), ("x", (1, 6))] {

@@ -318,10 +318,8 @@ mod tests {
         ] {
             let headers = file_headers(media_type, 9);
             assert_eq!(headers[CONTENT_DISPOSITION], "attachment", "{media_type}");
-            assert_eq!(
-                (&headers[CONTENT_TYPE], headers[CACHE_CONTROL].len()),
-                (&header_value(media_type), 29)
-            );
+            assert_eq!(headers[CONTENT_TYPE], header_value(media_type));
+            assert_eq!(headers[CACHE_CONTROL].len(), 29);
         }
     }
 

@@ -355,10 +355,8 @@ mod tests {
             // neighbours share their time, as messages of two sides may
             let id = ArchiveId { micros: micros / 2, suffix: micros % 100 };
             let id = format!("<stanza-id xmlns='{STANZA_ID}' by='r@c' id='{id}'/>");
-            (
-                1_000,
-                format!("<message from='r@c/a' type='groupchat'>{content}{id}</message>").into(),
-            )
+            let message = format!("<message from='r@c/a' type='groupchat'>{content}{id}</message>");
+            (1_000, message.into())
         };
         restore_history(&mut state, &Config::default(), messages.iter().map(archived).collect());
         state
@@ -377,10 +375,8 @@ mod tests {
     #[test]
     fn loaded_room_recognises_the_messages_of_its_history() {
         let state = room_with(&[(7, "<body>0000000000000008</body>")]);
-        assert_eq!(
-            [7, 8].map(|bits| is_in_history(&state, DedupId::from_bits(bits))),
-            [true, false]
-        );
+        assert!(is_in_history(&state, DedupId::from_bits(7)));
+        assert!(!is_in_history(&state, DedupId::from_bits(8)));
     }
 
     /// The history of a room with `own` after a comparison with an archive of `archived`.
@@ -409,20 +405,11 @@ mod tests {
         let mut ours = room_with(&[(1, text), (2, gone), (4, text), (5, text)]);
         let theirs = room_with(&[(1, gone), (2, text), (3, text), (104, text)]).history;
         let merged = room_with(&[(1, gone), (2, gone), (3, text), (4, text), (5, text)]).history;
-        assert!(
-            merge_history(&mut ours, &Config::default(), theirs.clone(), DedupId::from_bits(7))
-                .is_some()
-        );
+        let config = Config::default();
+        assert!(merge_history(&mut ours, &config, theirs.clone(), DedupId::from_bits(7)).is_some());
         assert_eq!(ours.history, merged);
-        assert!(
-            merge_history(&mut ours, &Config::default(), theirs, DedupId::from_bits(8)).is_none()
-        );
-        merge_history(
-            &mut ours,
-            &Config::default(),
-            room_with(&[(0, text)]).history,
-            DedupId::from_bits(9),
-        );
+        assert!(merge_history(&mut ours, &config, theirs, DedupId::from_bits(8)).is_none());
+        merge_history(&mut ours, &config, room_with(&[(0, text)]).history, DedupId::from_bits(9));
         let ids = ours.history.iter().filter_map(|past| archive_id(past, &ours.jid));
         assert_eq!(Vec::from_iter(ids.map(|id| id.suffix)), [0, 1, 2, 3, 4, 5]);
     }

@@ -489,27 +489,21 @@ mod tests {
 
     #[test]
     fn rows_written_by_other_nodes_are_recognised() {
+        let update = |known: &mut KnownRoomRow, time: u64, subject: &'static str| {
+            known.update_from_disk(stamp(time), &stored_room(subject))
+        };
         let mut known = KnownRoomRow::default();
-        assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), Some(None));
-        assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), None);
+        assert_eq!(update(&mut known, 1, "a"), Some(None));
+        assert_eq!(update(&mut known, 1, "a"), None);
         known.record_written(stored_room("b"), Some(stamp(2)));
-        assert_eq!(known.update_from_disk(stamp(2), &stored_room("b")), None);
-        assert_eq!(
-            known.update_from_disk(stamp(3), &stored_room("c")),
-            Some(Some(stored_room("b")))
-        );
+        assert_eq!(update(&mut known, 2, "b"), None);
+        assert_eq!(update(&mut known, 3, "c"), Some(Some(stored_room("b"))));
         // the other nodes have `d`, but this node's disk has failed and has an older row
         known.record_written(stored_room("d"), None);
-        assert_eq!(known.update_from_disk(stamp(3), &stored_room("c")), None);
-        assert_eq!(
-            known.update_from_disk(stamp(4), &stored_room("d")),
-            Some(Some(stored_room("d")))
-        );
+        assert_eq!(update(&mut known, 3, "c"), None);
+        assert_eq!(update(&mut known, 4, "d"), Some(Some(stored_room("d"))));
         // another node has written the row too, and this node has not read that change yet
         known.record_written(stored_room("e"), None);
-        assert_eq!(
-            known.update_from_disk(stamp(6), &stored_room("ef")),
-            Some(Some(stored_room("e")))
-        );
+        assert_eq!(update(&mut known, 6, "ef"), Some(Some(stored_room("e"))));
     }
 }

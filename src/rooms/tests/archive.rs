@@ -41,12 +41,9 @@ fn groupchat_messages_are_archived_with_their_stanza_id() {
         scenario.archived.iter().map(|(_, message)| message.sender.clone()).collect();
     assert_eq!(senders, [jid("bob"), jid("ann"), jid("bob")]);
     // the history and the archive use the same id, by which a client recognises a message that it already has
-    let past = stanza_id(&scenario.state.history[1].message);
-    assert_eq!(past, stanza_id(&scenario.archived[2].1.message));
-    assert_eq!(
-        stanza_id(&scenario.state.stored.subject),
-        stanza_id(&scenario.archived[1].1.message)
-    );
+    let archived_id = |index: usize| stanza_id(&scenario.archived[index].1.message);
+    assert_eq!(stanza_id(&scenario.state.history[1].message), archived_id(2));
+    assert_eq!(stanza_id(&scenario.state.stored.subject), archived_id(1));
 }
 
 #[test]
@@ -80,8 +77,7 @@ fn who_may_enter_may_read_the_archive() {
     ] {
         let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
         for affiliation in ["member", "admin", "outcast"] {
-            scenario
-                .administer("ann", &format!("jid='{affiliation}@im' affiliation='{affiliation}'"));
+            scenario.affiliate("ann", affiliation, affiliation);
         }
         scenario.configure("ann", configuration);
         scenario.archive = RoomArchiveState::On(FIRST);
@@ -91,10 +87,8 @@ fn who_may_enter_may_read_the_archive() {
         let expected = expected.map_err(|condition| format!("{reader}: not {condition}"));
         assert_eq!(visibility, expected, "{reader} {configuration:?}");
         scenario.archive = RoomArchiveState::Off;
-        check(
-            scenario.request(reader, "set", query),
-            &[&format!("{reader}: not service-unavailable")],
-        );
+        let refusal = format!("{reader}: not service-unavailable");
+        check(scenario.request(reader, "set", query), &[&refusal]);
     }
 }
 

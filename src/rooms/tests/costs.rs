@@ -56,7 +56,7 @@ fn only_the_last_change_of_an_occupant_is_made() {
     let mut scenario = large_room("", 20, 0);
     let role = |number: usize| ["moderator", "visitor"][number % 2];
     let changes = items(600, |number| format!("nick='g0' role='{}'", role(number)));
-    assert_eq!(scenario.query("ann", "set", "muc#admin", &changes).len(), 1 + 21);
+    assert_eq!(scenario.admin_request("ann", &changes).len(), 1 + 21);
     assert_eq!(scenario.state.occupant_by_nick("g0").expect("inside").role, Role::Visitor);
 }
 
@@ -66,9 +66,9 @@ fn repeated_removal_frees_its_space_once() {
     let reason = format!("<reason>{}</reason>", "x".repeat(4_000));
     let ban = |number| format!("<item jid='b{number}@im' affiliation='outcast'>{reason}</item>");
     let bans = |numbers: std::ops::Range<usize>| numbers.map(ban).collect::<String>();
-    scenario.query("ann", "set", "muc#admin", &bans(0..110));
+    scenario.admin_request("ann", &bans(0..110));
     let removals = "<item jid='b0@im' affiliation='none'/>".repeat(50);
-    let received = scenario.query("ann", "set", "muc#admin", &(removals + &bans(110..150)));
+    let received = scenario.admin_request("ann", &(removals + &bans(110..150)));
     check(received, &["ann: not resource-constraint"]);
 }
 
@@ -82,12 +82,12 @@ fn request_that_causes_too_many_stanzas_changes_nothing() {
         items(11, |number| format!("jid='absent{number}@im' affiliation='member'")),
         items(1, |_| "jid='im' affiliation='admin'".into()),
     ] {
-        check(scenario.query("ann", "set", "muc#admin", &changes), &["ann: not policy-violation"]);
+        check(scenario.admin_request("ann", &changes), &["ann: not policy-violation"]);
         assert!(scenario.sent().contains("10000"), "{}", scenario.sent());
         assert_eq!(scenario.state, before);
     }
     let few = items(3, |number| format!("nick='g{number}' role='visitor'"));
-    assert_eq!(scenario.query("ann", "set", "muc#admin", &few).len(), 1 + 3_000);
+    assert_eq!(scenario.admin_request("ann", &few).len(), 1 + 3_000);
     // a flood can always be ended
     scenario.administer("ann", "jid='im' affiliation='outcast'");
     assert_eq!(scenario.state.occupant_count(), 1);
@@ -101,17 +101,17 @@ fn long_list_of_affiliations_is_refused_before_its_items_are_judged() {
     };
     let invalid = "<item affiliation='member'/>";
     let list = format!("{invalid}{}", members(50));
-    check(scenario.query("ann", "set", "muc#admin", &list), &["ann: not policy-violation"]);
-    check(scenario.query("g0", "set", "muc#admin", &members(50)), &["g0: not forbidden"]);
+    check(scenario.admin_request("ann", &list), &["ann: not policy-violation"]);
+    check(scenario.admin_request("g0", &members(50)), &["g0: not forbidden"]);
     // an account counts once
-    assert_eq!(scenario.query("ann", "set", "muc#admin", &members(9)).len(), 1 + 9_000);
+    assert_eq!(scenario.admin_request("ann", &members(9)).len(), 1 + 9_000);
 }
 
 #[test]
 fn new_moderators_count_with_the_addresses_that_they_get() {
     let mut scenario = large_room("", 999, 0);
     let moderators = items(6, |number| format!("nick='g{number}' role='moderator'"));
-    check(scenario.query("ann", "set", "muc#admin", &moderators), &["ann: not policy-violation"]);
+    check(scenario.admin_request("ann", &moderators), &["ann: not policy-violation"]);
 }
 
 #[test]
@@ -143,5 +143,5 @@ fn reason_counts_as_the_room_writes_it() {
     let mut scenario = large_room("", 1, 0);
     let reason = format!("<reason><![CDATA[{}]]></reason>", "&".repeat(4_000));
     let kick = format!("<item nick='g0' role='none'>{reason}</item>");
-    check(scenario.query("ann", "set", "muc#admin", &kick), &["ann: not not-acceptable"]);
+    check(scenario.admin_request("ann", &kick), &["ann: not not-acceptable"]);
 }

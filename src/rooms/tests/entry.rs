@@ -33,7 +33,7 @@ fn first_occupant_owns_the_room_and_configures_it() {
     let mut scenario = RoomScenario::new();
     scenario.enter("ann");
     let cancel = "<x xmlns='jabber:x:data' type='cancel'/>";
-    check(scenario.query("ann", "set", "muc#owner", cancel), &["ann: -ann 110", "ann: result"]);
+    check(scenario.owner_request("ann", cancel), &["ann: -ann 110", "ann: result"]);
     assert!(!scenario.state.exists());
     // the room is unlocked if its owner never configures it
     let mut scenario = RoomScenario::new();
@@ -143,8 +143,6 @@ fn real_addresses_follow_the_whois_setting() {
     );
     let received = scenario.enter("eve");
     assert_eq!(received.iter().filter(|line| line.contains("@im")).count(), 9, "{received:?}");
-    assert!(
-        received.contains(&"eve: +eve participant eve@im/x 110 100".to_owned()),
-        "{received:?}"
-    );
+    let own = "eve: +eve participant eve@im/x 110 100".to_owned();
+    assert!(received.contains(&own), "{received:?}");
 }

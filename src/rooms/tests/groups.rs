@@ -116,7 +116,7 @@ fn owner_decides_who_may_write_privately() {
 #[test]
 fn member_writes_to_a_group_without_entering() {
     let mut scenario = RoomScenario::with_occupants("membersonly=1 whois=anyone", &["ann"]);
-    scenario.administer("ann", "jid='bob@im' affiliation='member'");
+    scenario.affiliate("ann", "bob", "member");
     check(scenario.speak("bob", BODY), &["ann: bob said x", "bob: bob said x"]);
     check(scenario.speak("eve", BODY), &["eve: not not-acceptable"]);
     check(scenario.speak("bob", "<subject>x</subject>"), &["bob: not forbidden"]);
@@ -162,7 +162,7 @@ fn administrator_of_the_server_may_do_what_the_owner_may() {
     scenario.is_admin = true;
     assert_eq!(scenario.configure("root", "roomname=x")[0], "root: result");
     assert!(scenario.administer("root", "nick='bob' role='none'").contains(&"root: result".into()));
-    assert_eq!(scenario.administer("root", "jid='bob@im' affiliation='owner'")[0], "root: result");
+    assert_eq!(scenario.affiliate("root", "bob", "owner")[0], "root: result");
 }
 
 #[test]

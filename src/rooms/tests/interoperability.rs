@@ -27,6 +27,12 @@ fn sent_stanzas(step: &RoomStep) -> Vec<Stanza> {
     stanzas.map(|stanza| Stanza::parse_bytes(stanza).expect("a stanza")).collect()
 }
 
+/// The payload of the last stanza that the room has sent.
+fn last_payload(scenario: &RoomScenario) -> String {
+    let stanza = sent_stanzas(&scenario.last).pop().expect("a stanza");
+    String::from_utf8_lossy(&stanza.payload).into_owned()
+}
+
 #[test]
 fn invitation_is_mediated_and_direct() {
     let mut scenario = RoomScenario::with_occupants("roomsecret=sesame", &["ann"]);
@@ -61,17 +67,13 @@ fn affiliation_of_an_absent_account_is_announced() {
     ] {
         let mut scenario = RoomScenario::with_occupants(&format!("whois={whois}"), &["ann", "bob"]);
         for affiliation in ["member", "outcast", "none"] {
-            let item = format!("jid='cyd@im' affiliation='{affiliation}'");
-            check(scenario.administer("ann", &item), expected);
+            check(scenario.affiliate("ann", "cyd", affiliation), expected);
             let message = sent_stanzas(&scenario.last).pop().expect("a message");
             let elements = message.elements().expect("elements");
             let item = elements.first().and_then(|x| x.find("item", MUC_USER)).expect("an item");
             assert_eq!(item.attribute("jid"), Some("cyd@im"));
             assert_eq!(item.attribute("affiliation"), Some(affiliation));
-            check(
-                scenario.administer("ann", &format!("jid='cyd@im' affiliation='{affiliation}'")),
-                &["ann: result"],
-            );
+            check(scenario.affiliate("ann", "cyd", affiliation), &["ann: result"]);
         }
     }
     // an invitation makes the invited user a member as well
@@ -95,10 +97,8 @@ fn unreachable_occupants_are_removed() {
     ] {
         let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
         let error = format!("<error type='cancel'><{condition} xmlns='{STANZA_ERRORS}'/></error>");
-        let received = scenario.send(
-            "bob",
-            &format!("<message to='hall@conference.im' type='error'>{error}</message>"),
-        );
+        let bounce = format!("<message to='hall@conference.im' type='error'>{error}</message>");
+        let received = scenario.send("bob", &bounce);
         match stays {
             true => check(received, &[]),
             false => check(received, &["bob: -bob 110 333", "ann: -bob 333"]),
@@ -114,8 +114,7 @@ fn stanza_ids_of_others_are_kept() {
          <stanza-id xmlns='urn:xmpp:sid:0' by='Hall@conference.im' id='forged'/>\
          <stanza-id xmlns='urn:xmpp:sid:0' id='nobody'/>";
     scenario.speak("ann", ids);
-    let message = sent_stanzas(&scenario.last).pop().expect("a message");
-    let message = String::from_utf8_lossy(&message.payload).into_owned();
+    let message = last_payload(&scenario);
     assert!(message.contains("id='o'") && message.contains("id='a'"), "{message}");
     assert!(!message.contains("forged") && !message.contains("nobody"), "{message}");
 }
@@ -129,8 +128,7 @@ fn disco_info_shows_invitation_and_subject_rights() {
     ] {
         let mut scenario = RoomScenario::with_occupants(configuration, &["ann"]);
         scenario.query("ann", "get", "disco#info", "");
-        let info = sent_stanzas(&scenario.last).pop().expect("an answer");
-        let info = String::from_utf8_lossy(&info.payload).into_owned();
+        let info = last_payload(&scenario);
         for (field, value) in [
             ("muc#roomconfig_allowinvites", invites),
             ("muc#roominfo_changesubject", subject),
@@ -146,18 +144,16 @@ fn disco_info_shows_invitation_and_subject_rights() {
 fn closed_room_names_its_successor() {
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]);
     let destroy = "<destroy jid='new hall@conference.im'/>";
-    scenario.query("ann", "set", "muc#owner", destroy);
+    scenario.owner_request("ann", destroy);
     assert!(scenario.last.closed.is_some(), "an invalid address is ignored");
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]);
     let destroy = "<destroy jid='caf\u{e9}@conference.im'><reason>too small</reason></destroy>";
-    scenario.query("ann", "set", "muc#owner", destroy);
+    scenario.owner_request("ann", destroy);
     let row = scenario.last.closed.clone().expect("it is remembered").encode();
     assert!(!StoredRoom::decode(&row).expect("a row").settings.is_persistent);
     let later = |days: u64| since_1970(scenario.now).as_secs() + days * 24 * 3_600;
-    assert!(
-        ClosedRoom::decode(&row, later(31)).is_none()
-            && ClosedRoom::is_expired_row(&row, later(31))
-    );
+    assert!(ClosedRoom::decode(&row, later(31)).is_none());
+    assert!(ClosedRoom::is_expired_row(&row, later(31)));
     assert!(!ClosedRoom::is_expired_row(&row, later(29)));
     let closed = ClosedRoom::decode(&row, later(29));
     let after_closing = || {
@@ -170,29 +166,23 @@ fn closed_room_names_its_successor() {
     let mut scenario = after_closing();
     check(scenario.enter("bob"), &["bob: not gone"]);
     assert!(!scenario.state.exists());
-    let answer = sent_stanzas(&scenario.last).pop().expect("an answer");
-    let answer = String::from_utf8_lossy(&answer.payload).into_owned();
+    let answer = last_payload(&scenario);
     assert!(answer.contains("xmpp:caf%C3%A9@conference.im?join</gone>"), "{answer}");
     assert!(answer.contains("too small"), "{answer}");
     // former owners enter from bookmarks too
     check(after_closing().enter("ann"), &["ann: not gone"]);
     let not_allowed = Some(StanzaCondition::NotAllowed.into());
-    check(
-        RoomScenario { creation_error: not_allowed, ..after_closing() }.enter("eve"),
-        &["eve: not gone"],
-    );
-    assert_eq!(
-        RoomScenario { is_admin: true, ..after_closing() }.enter("eve").len(),
-        2,
-        "made anew"
-    );
+    let mut restricted = RoomScenario { creation_error: not_allowed, ..after_closing() };
+    check(restricted.enter("eve"), &["eve: not gone"]);
+    let mut as_admin = RoomScenario { is_admin: true, ..after_closing() };
+    assert_eq!(as_admin.enter("eve").len(), 2, "made anew");
     assert!(
         persistent_room(&row).is_none(),
         "a new room takes nothing from the row of a closed one"
     );
     // the address of a temporary room can be used again
     let mut scenario = RoomScenario::with_occupants("", &["ann"]);
-    scenario.query("ann", "set", "muc#owner", destroy);
+    scenario.owner_request("ann", destroy);
     assert!(scenario.last.closed.is_none());
 }
 
@@ -212,10 +202,7 @@ fn vcard_answer_comes_from_the_addressed_nickname() {
         let account = Jid::parse("bob@im").expect("an address");
         scenario.handle(&account, &format!("<iq to='{to}' type='result' id='{id}'>{vcard}</iq>"));
         let answer = sent_stanzas(&scenario.last).pop().expect("an answer");
-        assert_eq!(
-            answer.from.and_then(|from| from.resource().map(Into::into)),
-            Some(nick.to_owned())
-        );
+        assert_eq!(answer.from.as_ref().and_then(Jid::resource), Some(nick));
         assert_eq!(answer.id.as_deref(), Some("v:1"));
     }
 }
@@ -253,7 +240,7 @@ fn new_moderator_gets_real_addresses() {
 #[test]
 fn adding_and_inviting_a_member_sends_one_invitation() {
     let mut scenario = RoomScenario::with_occupants("membersonly=1", &["ann"]);
-    let added = scenario.administer("ann", "jid='cyd@im' affiliation='member'");
+    let added = scenario.affiliate("ann", "cyd", "member");
     let invited = scenario.mediate("ann", "<invite to='cyd@im'/>");
     let all = [added, invited].concat();
     assert_eq!(all.iter().filter(|line| line.contains("invite")).count(), 1, "{all:?}");
@@ -291,12 +278,10 @@ fn owner_changes_the_avatar_of_the_room() {
     let entered = scenario.enter("cyd");
     assert_eq!(entered.last().map(String::as_str), Some("cyd: +the room"));
     for (answer, expected) in [
-        (sent_stanzas(&scenario.last).pop(), hash),
+        (last_payload(&scenario), hash),
         (query_room(&mut scenario, "<query xmlns='http://jabber.org/protocol/disco#info'/>"), hash),
         (query_room(&mut scenario, "<vCard xmlns='vcard-temp'/>"), photo),
     ] {
-        let answer = answer.expect("an answer");
-        let answer = String::from_utf8_lossy(&answer.payload).into_owned();
         assert!(answer.contains(expected), "{answer}");
     }
     scenario.request("ann", "set", "<vCard xmlns='vcard-temp'/>");
@@ -304,7 +289,7 @@ fn owner_changes_the_avatar_of_the_room() {
 }
 
 /// Sends the room an IQ request with the child element `inside`, and returns the answer.
-fn query_room(scenario: &mut RoomScenario, inside: &str) -> Option<Stanza> {
+fn query_room(scenario: &mut RoomScenario, inside: &str) -> String {
     scenario.request("bob", "get", inside);
-    sent_stanzas(&scenario.last).pop()
+    last_payload(scenario)
 }

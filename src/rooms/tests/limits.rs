@@ -23,29 +23,22 @@ fn too_long_text_is_refused_with_its_limit() {
     let reason = format!("<reason>{long}</reason>");
     let invite = format!("<invite to='dan@im'>{reason}</invite>");
     let decline = format!("<decline to='hall@conference.im/ann'>{reason}</decline>");
-    let item = |what: &str| format!("<item {what}>{reason}</item>");
+    let destroy = format!("<destroy>{reason}</destroy>");
+    let password = format!("<destroy><password>{long}</password></destroy>");
+    let kick = format!("<item nick='bob' role='none'>{reason}</item>");
+    let ban = format!("<item jid='bob@im' affiliation='outcast'>{reason}</item>");
+    let status = format!("<status>{long}</status>");
     let actions: [(&str, UserAction<'_>); 10] = [
-        ("4096", &|scenario| {
-            drop(scenario.query("ann", "set", "muc#owner", &format!("<destroy>{reason}</destroy>")))
-        }),
-        ("1023", &|scenario| {
-            let password = format!("<destroy><password>{long}</password></destroy>");
-            scenario.query("ann", "set", "muc#owner", &password);
-        }),
-        ("4096", &|scenario| {
-            drop(scenario.query("ann", "set", "muc#admin", &item("nick='bob' role='none'")))
-        }),
-        ("4096", &|scenario| {
-            scenario.query("ann", "set", "muc#admin", &item("jid='bob@im' affiliation='outcast'"));
-        }),
+        ("4096", &|scenario| drop(scenario.owner_request("ann", &destroy))),
+        ("1023", &|scenario| drop(scenario.owner_request("ann", &password))),
+        ("4096", &|scenario| drop(scenario.admin_request("ann", &kick))),
+        ("4096", &|scenario| drop(scenario.admin_request("ann", &ban))),
         ("4096", &|scenario| drop(scenario.mediate("ann", &invite))),
         ("4096", &|scenario| drop(scenario.mediate("dan", &decline))),
         ("1023", &|scenario| drop(scenario.configure("ann", &format!("roomname={long}")))),
         ("1023", &|scenario| drop(scenario.configure("ann", &format!("roomsecret={long}")))),
         ("8192", &|scenario| drop(scenario.speak("ann", &format!("<subject>{long}</subject>")))),
-        ("4096", &|scenario| {
-            drop(scenario.enter_as("bob", "bob", &format!("<status>{long}</status>")))
-        }),
+        ("4096", &|scenario| drop(scenario.enter_as("bob", "bob", &status))),
     ];
     for (index, (limit, act)) in actions.into_iter().enumerate() {
         let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
@@ -60,7 +53,6 @@ fn too_long_text_is_refused_with_its_limit() {
     }
     // leaving always succeeds
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
-    let status = format!("<status>{long}</status>");
     let leave =
         format!("<presence to='hall@conference.im/bob' type='unavailable'>{status}</presence>");
     check(scenario.send("bob", &leave), &["bob: -bob 110", "ann: -bob"]);
@@ -75,7 +67,7 @@ fn closing_reason_is_encoded_once() {
     }
     let reason = "x".repeat(2_000);
     let destroy = format!("<destroy><reason>{reason}</reason></destroy>");
-    let received = scenario.query("ann", "set", "muc#owner", &destroy);
+    let received = scenario.owner_request("ann", &destroy);
     assert_eq!(received.iter().filter(|line| line.contains(": -")).count(), 301);
     let written = postcard::to_stdvec(&scenario.last).expect("plain");
     assert_eq!(String::from_utf8_lossy(&written).matches(&reason).count(), 1);
@@ -129,10 +121,8 @@ fn occupants_history_and_affiliations_have_one_limit() {
     assert!(refusal(&scenario).contains("4 MiB"), "{}", refusal(&scenario));
     assert!(scenario.state.sizes().total() <= ROOM_BYTES_MAX);
     // the history shrinks, and everyone can still write
-    assert_eq!(
-        scenario.speak("ann", &format!("<body>{}</body>", "y".repeat(20_000))).len(),
-        refused.unwrap_or(0) + 1
-    );
+    let received = scenario.speak("ann", &format!("<body>{}</body>", "y".repeat(20_000)));
+    assert_eq!(received.len(), refused.unwrap_or(0) + 1);
     assert!(scenario.state.sizes().total() <= ROOM_BYTES_MAX);
     let written = postcard::to_stdvec(&scenario.state).expect("plain");
     assert!(written.len() <= ROOM_BYTES_MAX + (64 << 10), "{}", written.len());

@@ -119,18 +119,23 @@ fn split(configuration: &str, people: &[&str]) -> (RoomScenario, RoomScenario) {
     (local, remote)
 }
 
+/// Merges `remote` into `local`, and returns the stanzas that users receive.
+fn deliver_merge(local: &mut RoomScenario, remote: RoomState) -> Vec<String> {
+    let step = merge_replicas(&mut local.state, remote, 5_000);
+    local.copy.fork = None;
+    local.deliver(&step)
+}
+
 #[test]
 fn merge_keeps_bans_and_settings_of_both_sides() {
     let (mut local, mut remote) = split("whois=anyone", &["ann", "bob", "cyd"]);
-    remote.administer("ann", "jid='bob@im' affiliation='outcast'");
+    remote.affiliate("ann", "bob", "outcast");
     remote.configure("ann", "roomdesc=tea");
     remote.speak("ann", "<subject>Verona</subject>");
-    local.administer("ann", "jid='cyd@im' affiliation='admin'");
+    local.affiliate("ann", "cyd", "admin");
     local.configure("ann", "roomname=Hall");
-    let step = merge_replicas(&mut local.state, remote.state, 5_000);
-    local.copy.fork = None;
     check(
-        local.deliver(&step),
+        deliver_merge(&mut local, remote.state),
         &[
             "ann: ann subject 'Verona' before",
             "cyd: ann subject 'Verona' before",
@@ -240,20 +245,18 @@ fn merge_base_is_known_until_the_merge() {
 #[test]
 fn merge_result_overwrites_both_rows() {
     let (mut local, mut remote) = split("persistentroom=1", &["ann", "bob", "cyd"]);
-    local.administer("ann", "jid='bob@im' affiliation='outcast'");
+    local.affiliate("ann", "bob", "outcast");
     local.speak("ann", "<subject>Here</subject>");
-    remote.administer("ann", "jid='bob@im' affiliation='member'");
-    remote.administer("ann", "jid='cyd@im' affiliation='outcast'");
+    remote.affiliate("ann", "bob", "member");
+    remote.affiliate("ann", "cyd", "outcast");
     remote.speak("ann", "<subject>There</subject>");
     let (ours, theirs) = (local.state.stored.clone(), remote.state.stored.clone());
     let step = merge_replicas(&mut local.state, remote.state, 5_000);
     assert_eq!(step.row_action, RoomRowAction::Write);
     let (stored, before) = (&local.state.stored, step.row_before.expect("what it is written over"));
     let accounts = ["ann", "bob", "cyd"].map(|name| jid(name).bare());
-    assert_eq!(
-        accounts.each_ref().map(|account| affiliation(stored, account).word()),
-        ["owner", "outcast", "outcast"]
-    );
+    let words = accounts.each_ref().map(|account| affiliation(stored, account).word());
+    assert_eq!(words, ["owner", "outcast", "outcast"]);
     assert!(stored.subject == ours.subject && before.subject == theirs.subject);
     let differs = accounts
         .map(|account| stored.affiliations.get(&account) != before.affiliations.get(&account));
@@ -263,20 +266,16 @@ fn merge_result_overwrites_both_rows() {
     let (mut local, mut remote) = split("persistentroom=1", &["ann"]);
     local.speak("ann", "<subject>Here</subject>");
     remote.speak("ann", "<subject>There</subject>");
-    assert_eq!(
-        merge_replicas(&mut local.state, remote.state, 5_000).row_action,
-        RoomRowAction::Write
-    );
+    let step = merge_replicas(&mut local.state, remote.state, 5_000);
+    assert_eq!(step.row_action, RoomRowAction::Write);
 }
 
 #[test]
 fn merged_settings_are_announced() {
     let (mut local, mut remote) = split("whois=moderators", &["ann", "bob"]);
     remote.configure("ann", "whois=anyone membersonly=1");
-    let step = merge_replicas(&mut local.state, remote.state, 5_000);
-    local.copy.fork = None;
     check(
-        local.deliver(&step),
+        deliver_merge(&mut local, remote.state),
         &["bob: -bob 110 322", "ann: -bob 322", "ann: the room status 172"],
     );
 }
@@ -290,11 +289,11 @@ fn merge_of_full_rooms_keeps_admins_and_bans() {
             let item = format!(
                 "<item jid='{letter}{number}@im' affiliation='member'><reason>{reason}</reason></item>"
             );
-            side.query("ann", "set", "muc#admin", &item);
+            side.admin_request("ann", &item);
         }
     }
-    local.administer("ann", "jid='bob@im' affiliation='admin'");
-    remote.administer("ann", "jid='zed@im' affiliation='outcast'");
+    local.affiliate("ann", "bob", "admin");
+    remote.affiliate("ann", "zed", "outcast");
     let mut both = [(local.state.clone(), remote.state.clone()), (remote.state, local.state)];
     for (ours, theirs) in &mut both {
         merge_replicas(ours, theirs.clone(), 5_000);
@@ -311,7 +310,7 @@ fn merge_of_full_rooms_keeps_admins_and_bans() {
 fn merge_does_not_demote_temporary_moderators() {
     let (mut local, mut remote) = split("", &["ann", "bob"]);
     local.administer("ann", "nick='bob' role='moderator'");
-    remote.administer("ann", "jid='bob@im' affiliation='member'");
+    remote.affiliate("ann", "bob", "member");
     merge_replicas(&mut local.state, remote.state, 5_000);
     let bob = local.state.occupant_by_nick("bob").expect("he is there");
     assert_eq!(bob.role, Role::Moderator);
@@ -324,11 +323,9 @@ fn unrelated_room_is_not_merged() {
     local.state.begin_fork("there");
     local.copy = local.state.clone();
     let mut remote = RoomScenario::with_occupants("roomname=Mine", &["eve"]);
-    remote.administer("eve", "jid='ann@im' affiliation='outcast'");
+    remote.affiliate("eve", "ann", "outcast");
     let before = local.state.stored.clone();
-    let step = merge_replicas(&mut local.state, remote.state, 5_000);
-    local.copy.fork = None;
-    local.deliver(&step);
+    deliver_merge(&mut local, remote.state);
     assert_eq!(local.state.stored, before);
 }
 
@@ -341,7 +338,7 @@ fn private_room_is_not_opened_by_one_that_its_owner_has_created_elsewhere() {
         open.enter("ann/y");
         open.configure("ann/y", "");
         open.enter("eve");
-        open.administer("ann/y", "jid='eve@im' affiliation='member'");
+        open.affiliate("ann/y", "eve", "member");
         for (ours, theirs) in [(&private, &open.state), (&open.state, &private)] {
             let mut merged = ours.clone();
             merge_replicas(&mut merged, theirs.clone(), 5_000);
@@ -363,7 +360,7 @@ fn room_that_one_side_has_opened_stays_open() {
 #[test]
 fn stalled_node_takes_changes_only_from_the_same_room() {
     let (local, mut remote) = split("", &["ann", "bob"]);
-    remote.administer("ann", "jid='bob@im' affiliation='outcast'");
+    remote.affiliate("ann", "bob", "outcast");
     let mut stalled = local.state;
     stalled.end_fork();
     let unrelated = RoomScenario::with_occupants("", &["eve"]).state;
@@ -390,7 +387,7 @@ fn merged_row_applies_to_occupants() {
     let known = scenario.state.stored.clone();
     let mut row = known.clone();
     let mut other = RoomScenario::of(RoomState::new(scenario.state.jid.clone(), known.clone()));
-    other.administer("ann", "jid='bob@im' affiliation='outcast'");
+    other.affiliate("ann", "bob", "outcast");
     row.affiliations = other.state.stored.affiliations.clone();
     scenario.configure("ann", "roomname=Hall");
     let step = merge_row(&mut scenario.state, &known, &row, true, DedupId::from_bits(5_000));
@@ -400,10 +397,8 @@ fn merged_row_applies_to_occupants() {
     assert!(!step.is_replicated(), "nothing was changed there");
     assert_eq!(step.row_action, RoomRowAction::Write, "but here");
     let stored = scenario.state.stored.clone();
-    assert_eq!(
-        merge_row(&mut scenario.state, &known, &stored, true, DedupId::from_bits(5_002)).row_action,
-        RoomRowAction::Keep
-    );
+    let step = merge_row(&mut scenario.state, &known, &stored, true, DedupId::from_bits(5_002));
+    assert_eq!(step.row_action, RoomRowAction::Keep);
 }
 
 /// Merges into `state` another copy of the room, in which a password was set. With `is_row`, only that copy's
@@ -431,11 +426,8 @@ fn lost_guest_gets_behind_a_merged_password_only_in_the_same_room() {
         state.apply(&RoomChange::Left("bob".into()));
         merge_password(&mut state, is_same, is_row);
         assert_eq!(&*state.stored.settings.password, "word");
-        assert_eq!(
-            readmit(&mut state, lost, DedupId::from_bits(5_001)).is_some(),
-            is_same,
-            "{is_row}"
-        );
+        let step = readmit(&mut state, lost, DedupId::from_bits(5_001));
+        assert_eq!(step.is_some(), is_same, "{is_row}");
     }
 }
 
@@ -448,11 +440,8 @@ fn lost_guest_of_a_mixed_room_gets_behind_a_password_only_if_it_had_one() {
         lost.was_private = is_private;
         state.apply(&RoomChange::Left("bob".into()));
         merge_password(&mut state, false, is_row);
-        assert_eq!(
-            readmit(&mut state, lost, DedupId::from_bits(5_001)).is_some(),
-            is_private,
-            "{is_row}"
-        );
+        let step = readmit(&mut state, lost, DedupId::from_bits(5_001));
+        assert_eq!(step.is_some(), is_private, "{is_row}");
     }
 }
 

@@ -102,7 +102,7 @@ fn subject_is_sent_last_on_entry() {
 #[test]
 fn invitations_pass_through_the_room() {
     let mut scenario = RoomScenario::with_occupants("membersonly=1", &["ann"]);
-    scenario.administer("ann", "jid='bob@im' affiliation='member'");
+    scenario.affiliate("ann", "bob", "member");
     scenario.enter("bob");
     let invite = "<invite to='cyd@im'><reason>come</reason></invite>";
     check(scenario.mediate("bob", invite), &["bob: not forbidden"]);

@@ -224,7 +224,7 @@ impl RoomScenario {
         };
         let fields: String = words.split_whitespace().map(field).collect();
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>");
-        self.query(who, "set", "muc#owner", &form)
+        self.owner_request(who, &form)
     }
 
     /// Sends a message to the room itself, with `inside` in its `<x/>`.
@@ -243,7 +243,19 @@ impl RoomScenario {
     }
 
     fn administer(&mut self, who: &str, item: &str) -> Vec<String> {
-        self.query(who, "set", "muc#admin", &format!("<item {item}/>"))
+        self.admin_request(who, &format!("<item {item}/>"))
+    }
+
+    fn affiliate(&mut self, who: &str, name: &str, affiliation: &str) -> Vec<String> {
+        self.administer(who, &format!("jid='{name}@im' affiliation='{affiliation}'"))
+    }
+
+    fn admin_request(&mut self, who: &str, items: &str) -> Vec<String> {
+        self.query(who, "set", "muc#admin", items)
+    }
+
+    fn owner_request(&mut self, who: &str, content: &str) -> Vec<String> {
+        self.query(who, "set", "muc#owner", content)
     }
 }
 

@@ -54,14 +54,11 @@ fn occupants_with_invalid_nicknames_can_be_kicked() {
 #[test]
 fn admins_ban_and_change_affiliations() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd"]);
+    check(scenario.affiliate("bob", "cyd", "outcast"), &["bob: not forbidden"]);
+    check(scenario.affiliate("ann", "ann", "outcast"), &["ann: not conflict"]);
+    check(scenario.affiliate("ann", "ann", "admin"), &["ann: not conflict"]);
     check(
-        scenario.administer("bob", "jid='cyd@im' affiliation='outcast'"),
-        &["bob: not forbidden"],
-    );
-    check(scenario.administer("ann", "jid='ann@im' affiliation='outcast'"), &["ann: not conflict"]);
-    check(scenario.administer("ann", "jid='ann@im' affiliation='admin'"), &["ann: not conflict"]);
-    check(
-        scenario.administer("ann", "jid='bob@im' affiliation='admin'"),
+        scenario.affiliate("ann", "bob", "admin"),
         &[
             "bob: +bob moderator bob@im/x 110",
             "ann: result",
@@ -71,13 +68,10 @@ fn admins_ban_and_change_affiliations() {
             "bob: +cyd participant cyd@im/x",
         ],
     );
+    check(scenario.affiliate("bob", "ann", "outcast"), &["bob: not not-allowed"]);
+    check(scenario.affiliate("bob", "cyd", "admin"), &["bob: not forbidden"]);
     check(
-        scenario.administer("bob", "jid='ann@im' affiliation='outcast'"),
-        &["bob: not not-allowed"],
-    );
-    check(scenario.administer("bob", "jid='cyd@im' affiliation='admin'"), &["bob: not forbidden"]);
-    check(
-        scenario.administer("bob", "jid='cyd@im' affiliation='outcast'"),
+        scenario.affiliate("bob", "cyd", "outcast"),
         &["cyd: -cyd 110 301", "bob: result", "ann: -cyd 301", "bob: -cyd 301"],
     );
     check(
@@ -85,7 +79,7 @@ fn admins_ban_and_change_affiliations() {
         &["bob: result"],
     );
     check(scenario.enter("cyd"), &["cyd: not forbidden"]);
-    scenario.administer("bob", "jid='cyd@im' affiliation='none'");
+    scenario.affiliate("bob", "cyd", "none");
     scenario.enter("cyd");
     check(
         scenario.query("cyd", "get", "muc#admin", "<item affiliation='outcast'/>"),
@@ -93,14 +87,14 @@ fn admins_ban_and_change_affiliations() {
     );
     // a request is executed completely or not at all
     let both = "<item jid='cyd@im' affiliation='outcast'/><item jid='ann@im' affiliation='none'/>";
-    check(scenario.query("bob", "set", "muc#admin", both), &["bob: not not-allowed"]);
+    check(scenario.admin_request("bob", both), &["bob: not not-allowed"]);
     assert_eq!(scenario.speak("cyd", "<body>x</body>").len(), 3);
 }
 
 #[test]
 fn change_for_a_domain_keeps_roles_of_accounts_with_their_own_affiliation() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd"]);
-    scenario.administer("ann", "jid='bob@im' affiliation='member'");
+    scenario.affiliate("ann", "bob", "member");
     scenario.administer("ann", "nick='bob' role='moderator'");
     let mut roles_after = |affiliation: &str| {
         scenario.administer("ann", &format!("jid='im' affiliation='{affiliation}'"));
@@ -123,7 +117,7 @@ fn room_without_an_owner_has_moderators() {
         &["bob: -bob 110 307", "ann: result", "ann: -bob 307", "cyd: -bob 307"],
     );
     check(
-        scenario.administer("ann", "jid='cyd@im' affiliation='outcast'"),
+        scenario.affiliate("ann", "cyd", "outcast"),
         &["cyd: -cyd 110 301", "ann: result", "ann: -cyd 301"],
     );
 }
@@ -131,7 +125,7 @@ fn room_without_an_owner_has_moderators() {
 #[test]
 fn members_only_room_removes_others() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd"]);
-    scenario.administer("ann", "jid='cyd@im' affiliation='member'");
+    scenario.affiliate("ann", "cyd", "member");
     check(
         scenario.configure("ann", "membersonly=1"),
         &[
@@ -144,13 +138,10 @@ fn members_only_room_removes_others() {
         ],
     );
     check(
-        scenario.administer("ann", "jid='cyd@im' affiliation='none'"),
+        scenario.affiliate("ann", "cyd", "none"),
         &["cyd: -cyd 110 321", "ann: result", "ann: -cyd 321"],
     );
-    check(
-        scenario.administer("ann", "jid='bob@im' affiliation='member'"),
-        &["ann: result", "ann: the room item"],
-    );
+    check(scenario.affiliate("ann", "bob", "member"), &["ann: result", "ann: the room item"]);
 }
 
 #[test]
@@ -162,9 +153,9 @@ fn destroyed_room_informs_each_occupant() {
     scenario.enter("ann");
     scenario.enter("bob");
     let destroy = "<destroy jid='other@conference.im'><reason>late</reason></destroy>";
-    check(scenario.query("bob", "set", "muc#owner", destroy), &["bob: not forbidden"]);
+    check(scenario.owner_request("bob", destroy), &["bob: not forbidden"]);
     check(
-        scenario.query("ann", "set", "muc#owner", destroy),
+        scenario.owner_request("ann", destroy),
         &["ann: -ann 110", "bob: -bob 110", "ann: result"],
     );
     assert!(!scenario.state.exists());
@@ -192,11 +183,11 @@ fn visitor_requests_voice() {
 fn operators_change_affiliations_without_being_in_the_room() {
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob", "cyd"]);
     scenario.origin = Origin::Operator;
-    check(scenario.administer("operator", "jid='ann@im' affiliation='admin'"), &[]);
+    check(scenario.affiliate("operator", "ann", "admin"), &[]);
     let text = scenario.last.refusal.expect("she is the only owner").text.expect("it says why");
     assert!(text.contains("only owner"), "{text}");
     check(
-        scenario.administer("operator", "jid='bob@im' affiliation='owner'"),
+        scenario.affiliate("operator", "bob", "owner"),
         &[
             "bob: +bob moderator bob@im/x 110",
             "ann: +bob moderator bob@im/x",
@@ -209,14 +200,14 @@ fn operators_change_affiliations_without_being_in_the_room() {
     // a moderator whose role does not come from an affiliation keeps the role on becoming a member
     scenario.administer("ann", "nick='cyd' role='moderator'");
     check(
-        scenario.administer("operator", "jid='cyd@im' affiliation='member'"),
+        scenario.affiliate("operator", "cyd", "member"),
         &[
             "cyd: +cyd moderator cyd@im/x 110",
             "ann: +cyd moderator cyd@im/x",
             "bob: +cyd moderator cyd@im/x",
         ],
     );
-    scenario.administer("operator", "jid='ann@im' affiliation='none'");
+    scenario.affiliate("operator", "ann", "none");
     let ann = BareJid::parse("ann@im").expect("an address");
     assert_eq!(scenario.state.affiliation(&ann), Affiliation::None);
 }

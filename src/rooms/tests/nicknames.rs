@@ -12,7 +12,7 @@ fn reserve(name: &str, nick: &str) -> String {
 #[test]
 fn nickname_that_looks_like_another_is_a_conflict() {
     let mut scenario = RoomScenario::with_occupants("", &["al", "bob"]);
-    scenario.query("al", "set", "muc#admin", &reserve("cyd", "Cyd"));
+    scenario.admin_request("al", &reserve("cyd", "Cyd"));
     for nick in ["al ", " al", "AL", "al\u{3164}", "cyd", "CYD "] {
         check(scenario.enter_as("eve", nick, JOIN), &["eve: not conflict"]);
         check(scenario.enter_as("bob", nick, ""), &["bob: not conflict"]);
@@ -38,14 +38,14 @@ fn blank_and_long_nicknames_are_refused() {
         scenario.enter("ann");
         check(scenario.enter_as("ann", nick, ""), &[&refusal]);
         check(scenario.enter_as("ann/2", nick, JOIN), &[&format!("ann/2: not {error}")]);
-        check(scenario.query("ann", "set", "muc#admin", &reserve("bob", nick)), &[&refusal]);
+        check(scenario.admin_request("ann", &reserve("bob", nick)), &[&refusal]);
     }
 }
 
 #[test]
 fn nickname_is_reserved_for_one_account() {
     let mut scenario = RoomScenario::with_occupants("", &["ann"]);
-    let mut request = |items: String| scenario.query("ann", "set", "muc#admin", &items).remove(0);
+    let mut request = |items: String| scenario.admin_request("ann", &items).remove(0);
     assert_eq!(request(reserve("bob", "x") + &reserve("cyd", "x")), "ann: not conflict");
     assert_eq!(request(reserve("bob", "x") + &reserve("cyd", "X ")), "ann: not conflict");
     assert_eq!(request(reserve("bob", "x") + &reserve("cyd", "y")), "ann: result");
@@ -58,10 +58,10 @@ fn nickname_is_reserved_for_one_account() {
 fn nickname_in_use_is_reserved_only_for_its_occupant() {
     let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
     for nick in ["bob", "BOB"] {
-        let received = scenario.query("ann", "set", "muc#admin", &reserve("cyd", nick));
+        let received = scenario.admin_request("ann", &reserve("cyd", nick));
         check(received, &["ann: not conflict"]);
     }
-    let received = scenario.query("ann", "set", "muc#admin", &reserve("bob", "Bob"));
+    let received = scenario.admin_request("ann", &reserve("bob", "Bob"));
     assert!(received.contains(&"ann: result".to_owned()), "{received:?}");
 }
 
@@ -79,10 +79,10 @@ fn stored_nicknames_go_on_working() {
     scenario.copy = scenario.state.clone();
     for (name, nick) in &stored[..4] {
         scenario.enter_as(name, nick, JOIN);
-        let again = scenario.query("ann", "set", "muc#admin", &reserve(name, nick));
+        let again = scenario.admin_request("ann", &reserve(name, nick));
         assert!(again.contains(&"ann: result".to_owned()), "{again:?}");
         // after the reservation is removed, the occupant's other devices can still enter under the nickname
-        scenario.query("ann", "set", "muc#admin", &reserve(name, ""));
+        scenario.admin_request("ann", &reserve(name, ""));
         scenario.enter_as(&format!("{name}/2"), nick, JOIN);
         let occupant = scenario.state.occupant_by_nick(nick).expect("inside");
         assert_eq!(occupant.sessions.len(), 2, "{name}");

@@ -5,7 +5,7 @@ use super::{JOIN, RoomScenario, check};
 #[test]
 fn decline_does_not_tell_who_is_inside() {
     let mut scenario = RoomScenario::with_occupants("", &["ann"]);
-    scenario.administer("ann", "jid='eve@im' affiliation='outcast'");
+    scenario.affiliate("ann", "eve", "outcast");
     let decline =
         |to: &str, reason: &str| format!("<decline to='{to}'><reason>{reason}</reason></decline>");
     for (inside, absent) in
@@ -30,8 +30,8 @@ fn subject_is_shown_only_to_those_who_may_enter() {
     {
         let mut scenario = RoomScenario::with_occupants(configuration, &["ann"]);
         scenario.speak("ann", "<subject>Plans</subject>");
-        scenario.administer("ann", "jid='bob@im' affiliation='member'");
-        scenario.administer("ann", "jid='eve@im' affiliation='outcast'");
+        scenario.affiliate("ann", "bob", "member");
+        scenario.affiliate("ann", "eve", "outcast");
         for who in ["ann", "bob", "dan", "eve"] {
             check(scenario.query(who, "get", "disco#info", ""), &[&format!("{who}: result")]);
             let sees = scenario.sent().contains("Plans");

@@ -237,14 +237,11 @@ mod tests {
             message("ann@im/desk", "3", &format!("<origin-id xmlns='{STANZA_ID}' id='1'/>")),
             message("ann@im/desk", "1", "<body>older</body>"),
         ];
-        assert_eq!(meant(&retraction, &messages), [false, true, true, false]);
+        let expected = [false, true, true, false];
+        assert_eq!(meant(&retraction, &messages), expected);
         let tombstone = |message| Stanza::parse_bytes(retraction.tombstone(message, UNIX_EPOCH));
         let tombstones = messages.map(|message| tombstone(message).expect("a stanza"));
-        assert_eq!(
-            meant(&retraction, &tombstones),
-            [false, true, true, false],
-            "if it is repeated"
-        );
+        assert_eq!(meant(&retraction, &tombstones), expected, "if it is repeated");
     }
 
     #[test]
@@ -259,11 +256,8 @@ mod tests {
             ("r@c/Bob", String::new(), x.clone(), false),
         ] {
             let retraction = retraction(from, &format!("{RETRACT}{marks}"));
-            assert_eq!(
-                meant(&retraction, &[message("r@c/Ann", "1", &written)]),
-                [is_meant],
-                "{from}"
-            );
+            let original = message("r@c/Ann", "1", &written);
+            assert_eq!(meant(&retraction, &[original]), [is_meant], "{from}");
         }
     }
 

@@ -135,20 +135,14 @@ mod tests {
     fn forged_stanza_ids_are_removed() {
         let others = "<stanza-id xmlns='urn:xmpp:sid:0' by='r@c' id='1'/><body>x</body>";
         check("", others, others);
-        check(
-            "",
-            "<body>x</body><stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='1'/>",
-            "<body>x</body>",
-        );
+        let forged = "<body>x</body><stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='1'/>";
+        check("", forged, "<body>x</body>");
         check("", "<p:stanza-id xmlns:p='urn:xmpp:sid:0' id='1' by='A@B'/><c/>", "<c/>");
         check("", "<stanza-id xmlns='urn:xmpp&#58;sid:0' by='a&#64;b'/>", "");
         check(" xmlns:p='urn:xmpp:sid:0'", "<p:stanza-id by='a@b'/><body>x</body>", "forged");
         check(" xmlns:p='urn:xmpp:sid:0'", "<p:stanza-id by='r@c'/>", "<p:stanza-id by='r@c'/>");
-        check(
-            "",
-            "<stanza-id xmlns='urn:xmpp:sid:0' by='a@b/c'/>",
-            "<stanza-id xmlns='urn:xmpp:sid:0' by='a@b/c'/>",
-        );
+        let by_resource = "<stanza-id xmlns='urn:xmpp:sid:0' by='a@b/c'/>";
+        check("", by_resource, by_resource);
         check("", "<body>urn:xmpp:sid:0</body>", "<body>urn:xmpp:sid:0</body>");
     }
 

@@ -503,11 +503,8 @@ mod tests {
             let before = Contact { item: None, ..contact("", &[], state) };
             let expected =
                 expected.map(|(name, groups)| contact(name, groups, SubscriptionState::None).item);
-            assert_eq!(
-                own_additions(&shared, wanted, &before),
-                expected.flatten(),
-                "{name} {groups:?}"
-            );
+            let additions = own_additions(&shared, wanted, &before);
+            assert_eq!(additions, expected.flatten(), "{name} {groups:?}");
         };
         check("Romeo", &["Staff"], SubscriptionState::None, None);
         check("Romeo", &[], SubscriptionState::None, None);

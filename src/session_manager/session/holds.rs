@@ -379,14 +379,17 @@ mod tests {
             session.write(item(stanza), None).expect("space");
         }
         session.holds().release_before(message(2).as_bytes(), now);
-        let [ready, held] =
-            session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
+        let [ready, held] = split_queue(&session);
         assert_eq!(ready, [message(4), event(), message(3)]);
         assert_eq!(held, [event(), message(1)]);
     }
 
+    fn split_queue(session: &BoundSession) -> [Vec<Bytes>; 2] {
+        session.take_split().map(|items| items.into_iter().map(|item| item.bytes).collect())
+    }
+
     fn whole_queue(session: &BoundSession) -> Vec<Bytes> {
-        session.take_split().into_iter().flatten().map(|item| item.bytes).collect()
+        split_queue(session).concat()
     }
 
     #[test]
@@ -446,8 +449,7 @@ mod tests {
         {
             session.write_missed(item(stanza), dedup_id).expect("an open outbox");
         }
-        let [ready, held] =
-            session.take_split().map(|items| Vec::from_iter(items.into_iter().map(|it| it.bytes)));
+        let [ready, held] = split_queue(&session);
         assert_eq!(ready, [end("a@muc")]);
         assert_eq!(held, [result.to_owned(), end("room@muc")]);
     }
@@ -469,10 +471,9 @@ mod tests {
         for (stanza, _) in stanzas {
             session.write(item(stanza), None).expect("space");
         }
-        for (items, is_held) in session.take_split().into_iter().zip([false, true]) {
+        for (items, is_held) in split_queue(&session).into_iter().zip([false, true]) {
             let expected =
                 stanzas.iter().filter(|stanza| stanza.1 == is_held).map(|stanza| stanza.0);
-            let items: Vec<_> = items.into_iter().map(|item| item.bytes).collect();
             assert_eq!(items, expected.collect::<Vec<_>>());
         }
     }

@@ -972,21 +972,16 @@ mod tests {
         let (session, mirror) = mirrored_session();
         for id in [7, 8] {
             let message = format!("<message><stanza-id by='juliet@im' id='{id:032x}'/></message>");
-            let copy = OfflineCopy::from_offline_store(
-                &Weak::new(),
-                &session.jid,
-                (DedupId::from_bits(id), 0),
-            );
+            let key = (DedupId::from_bits(id), 0);
+            let copy = OfflineCopy::from_offline_store(&Weak::new(), &session.jid, key);
             let token = DeliveryToken::new(Duty::OfflineCopy(Arc::new(copy)));
             session.write(OutboxItem::new(message.into(), token), some_id(id)).expect("space");
         }
         session.stamp_waiting();
         session.set_csi_state(CsiState::Disconnected).expect("nothing to write");
         assert_eq!(session.withdraw(&HashSet::from([DedupId::from_bits(7)])), 1);
-        assert_eq!(
-            mirror.copy(|copy| Vec::from_iter(copy.stanzas().map(|(_, id)| *id))),
-            [some_id(8)]
-        );
+        let copied = mirror.copy(|copy| Vec::from_iter(copy.stanzas().map(|(_, id)| *id)));
+        assert_eq!(copied, [some_id(8)]);
         let [left] = session.take_waiting().try_into().expect("one message");
         assert_eq!((left.token.dedup_id(), stampers(&left.bytes).count()), (some_id(8), 1));
         left.token.stored();

@@ -293,16 +293,11 @@ mod tests {
     #[test]
     fn count_of_a_client_is_believed_only_if_the_node_was_lost() {
         let exact = Suspension { sent: 2, is_exact: true, lost: Since::now(), pushed: None };
-        let received = |suspension: Suspension, h| suspension.received_count(u32::MAX, h);
-        assert_eq!(
-            [u32::MAX - 1, u32::MAX, 2, 3].map(|h| received(exact, h)),
-            [None, Some(0), Some(3), None]
-        );
+        let counts = [u32::MAX - 1, u32::MAX, 2, 3].map(|h| exact.received_count(u32::MAX, h));
+        assert_eq!(counts, [None, Some(0), Some(3), None]);
         let lost = Suspension { is_exact: false, ..exact };
-        assert_eq!(
-            [u32::MAX - 1, 1, 50, 1_000_000].map(|h| received(lost, h)),
-            [None, Some(2), Some(3), None]
-        );
+        let counts = [u32::MAX - 1, 1, 50, 1_000_000].map(|h| lost.received_count(u32::MAX, h));
+        assert_eq!(counts, [None, Some(2), Some(3), None]);
     }
 
     #[test]
