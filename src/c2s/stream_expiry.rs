@@ -161,7 +161,9 @@ impl C2sListener {
         let Some(mirror) = session.mirror() else { return };
         let Some(facts) = session.stream.facts(Clone::clone) else { return };
         let acknowledged = mirror.copy(|copy| copy.acknowledged);
-        if !may_miss_error(session)
+        // a message can still be refused after the end, and the count must then stop before that message
+        if (!was_suspended || mirror.client_tokens.try_close())
+            && !may_miss_error(session)
             && !self.may_have_gone_on_elsewhere(session, &facts, acknowledged)
         {
             let exit = StreamExit::ended(&mirror.client_tokens);

@@ -297,6 +297,11 @@ impl ClientTokens {
         count.exclude_from(next);
     }
 
+    /// Like [`Self::close`], for a stream without a connection. Fails if an error is being sent just now.
+    pub fn try_close(&self) -> bool {
+        self.is_closed.try_write().map(|mut is_closed| *is_closed = true).is_ok()
+    }
+
     /// Returns the count for the stream's last acknowledgement. The client must send a message again if it
     /// has missed a temporary error for it, so the count stops before such a message. It also stops before
     /// the stanzas that arrive after [`Self::close`], because a room's error for them would be lost.
@@ -726,6 +731,16 @@ mod tests {
             message.done();
         }
         assert_eq!(tokens.last_count(), 1);
+    }
+
+    #[test]
+    fn message_that_is_refused_after_the_expiry_is_not_counted() {
+        let tokens = new_tokens(0, &Arc::new(Outbox::new(1_000)));
+        let message = tokens.count_message(Bytes::new());
+        assert!(tokens.try_close());
+        message.refuse(|| ());
+        message.done();
+        assert_eq!((tokens.safe_count(), tokens.last_count()), (1, 0));
     }
 
     #[test]

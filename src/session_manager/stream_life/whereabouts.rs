@@ -38,9 +38,8 @@ pub enum StreamExit {
 impl StreamExit {
     /// Returns `Ended` if all of the client's stanzas in `tokens` are safe, and otherwise `Ending`.
     pub fn ended(tokens: &Arc<ClientTokens>) -> Self {
-        let handled = tokens.safe_count();
-        if handled == tokens.received_count() {
-            Self::Ended(handled)
+        if tokens.safe_count() == tokens.received_count() {
+            Self::Ended(tokens.last_count())
         } else {
             Self::Ending(Arc::clone(tokens))
         }
