@@ -2,7 +2,7 @@
 //! was confirmed must have reached the nodes that stay.
 
 use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_host::fs;
 use jabiru_simulator::disk;
@@ -20,6 +20,10 @@ const SYNC_TIME: Duration = Duration::from_millis(150);
 
 /// A node that stops within this time after an upload waits for its connection.
 const UPLOAD_CLOSE_TIME: Duration = Duration::from_secs(5);
+
+/// After a fault of its disk, a node announces for up to this long that it is joining, although its
+/// status says `serving`. This is `TRUSTED_AFTER` of the store, and time to notice the recovery.
+const DISK_DISTRUST_TIME: Duration = Duration::from_secs(13);
 
 /// How a node is told to go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +60,9 @@ impl Run<'_> {
             }
             sleep(UPLOAD_CLOSE_TIME);
             self.set_sync_time(&staying, SYNC_TIME);
+        }
+        if orders.contains(&Order::Leave) {
+            self.wait_until_disks_are_trusted(&staying);
         }
         let since = Instant::now();
         thread::scope(|scope| {
@@ -94,6 +101,20 @@ impl Run<'_> {
         self.record(Fault::StopRestart, &going, since);
         going.iter().for_each(|at| wait_until_started(&mut self.nodes.list[*at]));
         wait_for_agreement(&self.nodes);
+    }
+
+    /// `jabiru leave` refuses to hand data over if all nodes that stay distrust their disks.
+    fn wait_until_disks_are_trusted(&self, nodes: &[usize]) {
+        let hosts = Vec::from_iter(nodes.iter().map(|at| self.nodes.list[*at].placement.host));
+        for past in &self.past {
+            if matches!(past.fault, Fault::FullDisk | Fault::HangDisk)
+                && past.nodes.iter().any(|host| hosts.contains(host))
+                && let Ok(left) =
+                    (past.time.end + DISK_DISTRUST_TIME).duration_since(SystemTime::now())
+            {
+                sleep(left);
+            }
+        }
     }
 
     fn set_sync_time(&self, nodes: &[usize], time: Duration) {
