@@ -276,7 +276,7 @@ impl ClusterClock {
         // a clock that was ahead before the jump would take cluster time forward
         let were_alike = later.abs_diff(earlier)
             <= self.set_back_millis.saturating_add(LEAP_MILLIS_MIN.unsigned_abs());
-        let was_behind = earlier == 0 && kept.abs_diff(later) < kept.unsigned_abs()
+        let was_behind = self.kept.is_some() && kept.abs_diff(later) < kept.abs_diff(earlier)
             || self.leads_to(earlier, later);
         if was_behind || set_back == Some(earlier) && were_alike { later } else { earlier }
     }
@@ -375,7 +375,7 @@ mod tests {
         check(&clock, 2_000_000);
         clock.record_peer_time(now, NodeId::new(2, 0), 5);
         check(&clock, 1_000_000);
-        clock.retain_nodes(|_| false);
+        let mut clock = ClusterClock::new(AHEAD_MAX * 12);
         clock.record_peer_time(now, NodeId::new(2, 0), 5);
         check(&clock, 5);
     }
@@ -448,6 +448,19 @@ mod tests {
         clock.record_peer_time(at(0, 500_000), node, 1_000_000);
         for (steady, offset) in [(0, 500_000), (MEETING_MILLIS_MAX, 0)] {
             clock.adjust_to_leap(at(steady, 500_000 + steady));
+            assert_eq!(clock.offset_millis(), offset);
+        }
+    }
+
+    #[test]
+    fn node_that_is_back_waits_for_a_third_clock_if_the_first_that_it_meets_is_behind() {
+        let (node, mut clock) = (NodeId::new(1, 0), ClusterClock::new(AHEAD_MAX * 12));
+        clock.record_peer_time(at(0, 1_000_000), node, 1_000_000);
+        clock.adjust_to_leap(at(0, 1_000_000));
+        clock.retain_nodes(|_| false);
+        clock.record_peer_time(at(0, 1_000_000), node, 500_000);
+        for (steady, offset) in [(0, 0), (MEETING_MILLIS_MAX, -500_000)] {
+            clock.adjust_to_leap(at(steady, 1_000_000 + steady));
             assert_eq!(clock.offset_millis(), offset);
         }
     }
