@@ -337,6 +337,7 @@ impl SessionRegistry {
             } else {
                 self.cluster.remove_row(number);
             }
+            session.stream.apply(StreamEvent::Release);
             // Stop waiting for a predecessor's stanzas, and stop updating the copy. A session that was handed
             // over goes on with both until its handover ends.
             if !session.stream.is_handed_over() {

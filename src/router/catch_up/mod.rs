@@ -284,10 +284,11 @@ impl CatchUp {
         self.holds.include(session);
     }
 
-    /// Waits until a session no longer holds back messages for a round.
+    /// Waits until a session no longer holds back messages for a round, or has ended. The hold of an ended
+    /// session lasts until all nodes have finished, and its fetch would block the next session of its JID.
     pub(crate) async fn wait_for_session(&self, number: SessionNumber) {
         if let Some(session) = self.router.resumption.current_or_former(number) {
-            session.stream.wait_for(|life| life.awaited_round().is_none()).await;
+            session.stream.wait_for(|life| !life.expects_missed_messages()).await;
         }
     }
 

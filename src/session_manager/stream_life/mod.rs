@@ -159,6 +159,8 @@ pub enum StreamEvent {
     AwaitRound(Instant),
     /// Ends the wait for a round. Refused if the wait began after the given moment: it is for a later round.
     EndRound(Instant),
+    /// The session has ended, so no round will serve it.
+    Release,
 }
 
 /// What an event has changed.
@@ -181,6 +183,7 @@ pub struct StreamLife {
     gap_count: u16,
     is_being_adopted: bool,
     is_leaving: bool,
+    is_released: bool,
     merge: MergePhase,
     inheritance: Option<Inheritance>,
     /// How many times the session has begun to wait for a merge or a predecessor. It wraps around.
@@ -244,6 +247,12 @@ impl StreamLife {
         self.awaited_round
     }
 
+    /// Whether a round has yet to bring this session its missed messages. An ended session gets none, but
+    /// keeps its [`Self::awaited_round`], which stands for a hold of its outbox.
+    pub fn expects_missed_messages(&self) -> bool {
+        self.awaited_round.is_some() && !self.is_released
+    }
+
     /// See [`Inheritance`].
     pub fn inheritance(&self) -> Option<Inheritance> {
         self.inheritance
@@ -272,7 +281,7 @@ impl StreamLife {
             E::Offer | E::Contest | E::EndContest | E::Leave | E::HandOver(_) => Change::Local,
             E::DemandMerge(..) | E::Merge(_) | E::ForgoMerge => Change::Local,
             E::Inherit(_) | E::Announce | E::SkipGap | E::EndInheritance => Change::Local,
-            E::AwaitRound(_) | E::EndRound(_) => Change::Local,
+            E::AwaitRound(_) | E::EndRound(_) | E::Release => Change::Local,
             E::Redirect | E::Dismiss | E::OpenGap | E::CloseGap => Change::Local,
         };
         match (event, self.role, self.facts.as_deref_mut()) {
@@ -371,6 +380,7 @@ impl StreamLife {
             (E::EndRound(begin), ..) if self.awaited_round.is_some_and(|since| since <= begin) => {
                 self.awaited_round = None;
             }
+            (E::Release, ..) => self.is_released = true,
             (E::OpenGap, ..) => self.gap_count = self.gap_count.saturating_add(1),
             (E::CloseGap, ..) if self.gap_count > 0 => self.gap_count -= 1,
             _ => return Change::Refused,

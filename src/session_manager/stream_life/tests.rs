@@ -54,6 +54,7 @@ fn events() -> impl Strategy<Value = Vec<StreamEvent>> {
         E::CloseGap,
         E::AwaitRound(now),
         E::EndRound(now),
+        E::Release,
     ];
     let event = prop_oneof![
         4 => Just(suspend()),
@@ -177,6 +178,17 @@ fn stream_awaits_the_round_for_its_latest_separation() {
     life.apply(E::AwaitRound(second));
     let changes = [first, second, second].map(|begin| life.apply(E::EndRound(begin)));
     assert_eq!(changes, [Change::Refused, Change::Local, Change::Refused]);
+}
+
+#[test]
+fn stream_of_an_ended_session_expects_no_missed_messages_but_keeps_its_hold() {
+    let mut life = StreamLife::default();
+    let now = Instant::now();
+    life.apply(E::AwaitRound(now));
+    assert!(life.expects_missed_messages());
+    assert_eq!(life.apply(E::Release), Change::Local);
+    assert!(!life.expects_missed_messages());
+    assert_eq!(life.awaited_round(), Some(now));
 }
 
 #[test]
