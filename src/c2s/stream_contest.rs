@@ -87,6 +87,10 @@ impl C2sListener {
         session.stream.apply(StreamEvent::Offer);
         self.router.resumption.wait_until_settled(rival).await;
         self.wait_for_own_copy(&session, challenger).await;
+        // the challenger must finish an interrupted merge: until it does, nodes send its stanzas to `session`
+        if self.awaits_winner(rival, challenger) {
+            return Verdict::ChallengerStays(session.row().bound);
+        }
         if session.stream.is_handed_over() || self.sessions.local(rival).is_none() {
             return Verdict::Done;
         }

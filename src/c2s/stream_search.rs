@@ -532,9 +532,19 @@ impl C2sListener {
         is_taken
     }
 
+    /// Whether the session `number` was handed over to `winner`, and still waits to be replaced by it. The
+    /// winner's node may have missed the answer to its request, and then asks again in the next contest.
+    pub(super) fn awaits_winner(&self, number: SessionNumber, winner: SessionRef) -> bool {
+        self.sessions.local(number).is_some()
+            && self.router.resumption.successor_of(number) == Some(winner)
+    }
+
     async fn give_stream(&self, taking: &StreamTaking) -> bool {
         let StreamTaking { account, id, from, to, purpose } = taking;
         if *purpose == Purpose::Merge {
+            if self.awaits_winner(*from, *to) {
+                return true;
+            }
             self.resumption_table.read_state(id, account, |_| ()).await;
         }
         let is_described = |suspended: &SuspendedC2sStream| {

@@ -321,7 +321,7 @@ impl Resumption {
     }
 
     /// The session to which the session `number` was handed over.
-    pub(crate) fn successor_of(&self, number: SessionNumber) -> Option<SessionRef> {
+    pub fn successor_of(&self, number: SessionNumber) -> Option<SessionRef> {
         self.former_sessions.get(&number).map(|former| former.successor)
     }
 
