@@ -586,7 +586,10 @@ impl Device {
             Some("message") => self.receive_message(&element),
             Some("presence") => self.receive_presence(&element),
             Some(_) => self.receive_iq(&element, xml),
-            None if element.is("a", SM) => self.note_acknowledgement(xml),
+            None if element.is("a", SM) => {
+                self.history().acknowledgement_count += 1;
+                self.note_acknowledgement(xml);
+            }
             None if element.is("r", SM) => {
                 self.output += &format!("<a xmlns='{SM}' h='{}'/>", self.received)
             }

@@ -204,6 +204,8 @@ pub struct DeviceHistory {
     pub setbacks: Vec<Setback>,
     /// The elements that have told it a lower count of its stanzas than it knew.
     pub lower_counts: Vec<String>,
+    /// How many `<a/>` it has received. The number grows only while it has a working stream.
+    pub acknowledgement_count: usize,
 }
 
 /// The answer to a query for all messages after one that a device has seen.

@@ -80,7 +80,7 @@ pub enum Fault {
 /// What a step waits for. Only with the first two have the earlier faults ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Start {
-    /// The nodes agree.
+    /// The nodes agree. If a fault has struck before the recovery from another, all devices are back too.
     Calm,
     /// The nodes run, and may not agree yet.
     Hurried,

@@ -12,7 +12,7 @@ use super::super::device::Cue;
 use super::super::history::{Onset, PastFault};
 use super::super::schedule::{Fault, Start, Step, Target};
 use super::super::timeline::note;
-use super::{Run, address};
+use super::{RECONNECTION_TIME_MAX, Run, address};
 use crate::support::{self, Node, Nodes, STEP_TIME_MAX};
 
 /// How long a step waits for its handover. Earlier faults may prevent it.
@@ -59,6 +59,9 @@ impl Run<'_> {
                 if self.struck.is_some() {
                     wait_for_agreement(&self.nodes);
                 }
+                if self.onsets.last().is_some_and(|onset| !onset.is_alone) {
+                    self.wait_for_devices();
+                }
                 // without a bucket, files would be lost with the nodes' disks
                 if self.database.is_some() {
                     self.wait_for_service();
@@ -94,6 +97,23 @@ impl Run<'_> {
             }
         }
         Vec::new()
+    }
+
+    /// Waits until each device has shown that its stream works. A second fault may have ended the stream of a
+    /// device that is away. Its new login must not count against the next fault.
+    fn wait_for_devices(&self) {
+        let counts = || {
+            let histories = self.devices.iter().map(|device| device.lock().expect("no panic"));
+            Vec::from_iter(histories.map(|history| history.acknowledgement_count))
+        };
+        let before = counts();
+        let begin = Instant::now();
+        while begin.elapsed() < RECONNECTION_TIME_MAX {
+            sleep(Duration::from_millis(50));
+            if counts().iter().zip(&before).all(|(now, earlier)| now > earlier) {
+                return note("devices", "are back");
+            }
+        }
     }
 
     /// Lets time pass, and ends the faults that are due.
