@@ -21,7 +21,9 @@ use crate::dedup::{DedupId, EncodedId};
 use crate::delay_stamp::{stamp_if_late, stampers};
 use crate::delivery_token::DeliveryToken;
 use crate::stream_life::StreamEvent;
-use crate::written_stanza::{behind_tag, written_attribute, written_sender};
+use crate::written_stanza::{
+    behind_tag, is_temporary_message_error, written_attribute, written_sender,
+};
 
 /// The ids of the missed messages that are held back until a round of catching up ends, each with the place
 /// where it was found. No other lock is taken while this one is held.
@@ -156,10 +158,16 @@ impl Holds<'_> {
     ///
     /// During a handover, earlier stanzas of any sender can still arrive. So all stanzas wait then, except
     /// the server's own answers.
+    ///
+    /// A temporary error for a message never waits. The acknowledgement of that message would overtake the
+    /// error, and the client would take the message for accepted if the stream then ended.
     pub(super) fn hold_rule(
         &self,
         OutboxItem { bytes: stanza, class, .. }: &OutboxItem<DeliveryToken>,
     ) -> HoldRule {
+        if is_temporary_message_error(stanza) {
+            return HoldRule::Never;
+        }
         let from = written_attribute(stanza, b" from='");
         let is_of_account = from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes();
         let is_of_server = is_of_account || from == self.jid.domain().as_bytes();
@@ -229,7 +237,8 @@ impl Holds<'_> {
     ) -> HoldRule {
         let must_wait = self.stream.awaited_round().is_some()
             && (dedup_id.is_some() || archive_order::place_of(&item.bytes).is_some())
-            && !is_archive_result(&item.bytes);
+            && !is_archive_result(&item.bytes)
+            && !is_temporary_message_error(&item.bytes);
         match source {
             Some(source @ Source::BehindGap(_)) if self.stream.awaited_round().is_some() => {
                 match self.hold_rule(item) {
@@ -414,6 +423,22 @@ mod tests {
         session.write_missed(item(message), some_id(7)).expect("an open outbox");
         session.write(item(NEW_STATUS), None).expect("space");
         assert_eq!(whole_queue(&session), [message, NEW_STATUS]);
+    }
+
+    #[test]
+    fn temporary_error_for_a_message_is_never_held_back() {
+        let session = Arc::new(session());
+        let message = "<message from='room@muc/ann'/>";
+        let error = "<message from='room@muc' type='error'><error type='wait'/></message>";
+        session.holds().hold_for_round(Instant::now());
+        session.write(item(message), None).expect("space");
+        session.write(item(error), None).expect("space");
+        session.write_missed(item(error), some_id(7)).expect("an open outbox");
+        let _hold = GapHold::new(Arc::clone(&session));
+        session.write(item(error), None).expect("space");
+        let [ready, held] = split_queue(&session);
+        assert_eq!(ready, [error; 3]);
+        assert_eq!(held, [message]);
     }
 
     #[test]
