@@ -63,9 +63,16 @@ impl Rates {
         now: u64,
     ) -> bool {
         let Some(cost) = MINUTE_MILLIS.checked_div(per_minute.into()) else { return true };
+        // if the clock was set back, the counters go back with it, so that each account keeps its allowance
+        if now < self.counted_at {
+            let setback = self.counted_at - now;
+            for rested_at in self.accounts.values_mut().flat_map(|rates| &mut rates.rested_at) {
+                *rested_at = rested_at.saturating_sub(setback);
+            }
+        }
         let Some(rates) = self.of(account, now) else { return true };
         let rested_at = &mut rates.rested_at[traffic as usize];
-        // the upper bound keeps the account from being blocked for long if the clock was set back
+        // the upper bound keeps a counter from another node's wrong clock from blocking the account for long
         *rested_at = (*rested_at).clamp(now, now + MINUTE_MILLIS);
         let is_admitted = *rested_at + cost <= now + MINUTE_MILLIS;
         if is_admitted {
@@ -176,8 +183,21 @@ mod tests {
         assert_eq!(admitted(Traffic::Message, 20, NOW + 2_999), 0);
         assert_eq!(admitted(Traffic::Message, 20, NOW + 9_000), 3);
         assert_eq!(admitted(Traffic::Message, 20, NOW + 900_000), 20);
-        assert_eq!(admitted(Traffic::Message, 20, NOW), 0, "the clock was set back");
+        assert_eq!(admitted(Traffic::Message, 20, NOW), 0, "an earlier time restores nothing");
         assert_eq!(admitted(Traffic::Message, 20, NOW + 3_000), 1);
         assert_eq!(admitted(Traffic::Request, 0, NOW), 100, "0 is no limit");
+    }
+
+    #[test]
+    fn accounts_keep_their_allowance_if_the_clock_is_set_back() {
+        let mut rates = Rates::default();
+        let accounts = ["ann@im", "bob@im"].map(|jid| BareJid::parse(jid).expect("an address"));
+        for account in &accounts {
+            assert!(rates.admit(account, Traffic::Message, 20, NOW + 80_000));
+        }
+        for account in &accounts {
+            let admitted = (0..100).filter(|_| rates.admit(account, Traffic::Message, 20, NOW));
+            assert_eq!(admitted.count(), 19);
+        }
     }
 }
