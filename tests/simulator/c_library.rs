@@ -111,6 +111,18 @@ unsafe extern "C" fn pthread_join(id: pthread_t, result: *mut *mut c_void) -> c_
     original!(c"pthread_join", fn(pthread_t, *mut *mut c_void) -> c_int, id, result)
 }
 
+/// The original can crash if the thread exits during the call (glibc's bug 19951), and the kernel's thread
+/// of an ended one exits outside of any turn. So such a thread is joined, which frees the same resources.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pthread_detach(id: pthread_t) -> c_int {
+    let thread = current().and_then(|_| THREADS.lock().expect("no panic").remove(&id));
+    if thread.is_some_and(Thread::has_ended) {
+        let result = ptr::null_mut();
+        return original!(c"pthread_join", fn(pthread_t, *mut *mut c_void) -> c_int, id, result);
+    }
+    original!(c"pthread_detach", fn(pthread_t) -> c_int, id)
+}
+
 /// The original is variadic. Linux passes such integers like named ones.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn syscall(

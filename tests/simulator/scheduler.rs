@@ -215,8 +215,12 @@ impl Thread {
         self.seat.leave_to(next_turn());
     }
 
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Relaxed)
+    }
+
     pub(crate) fn join(&self, caller: &'static Thread) {
-        while !self.has_ended.load(Relaxed) {
+        while !self.has_ended() {
             caller.wait(self.has_ended.as_ptr().addr(), None, Resume::AfterDelay);
         }
     }
