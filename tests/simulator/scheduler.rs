@@ -201,7 +201,7 @@ pub(crate) fn current_group() -> usize {
     CURRENT.get().map_or(0, |thread| thread.group)
 }
 
-/// Each method but `join` is called by the thread itself.
+/// Each method but `has_ended` and `join` is called by the thread itself.
 impl Thread {
     pub(crate) fn start(&'static self) {
         self.seat.enter();
