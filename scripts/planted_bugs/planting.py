@@ -26,7 +26,12 @@ fn is_planted(bug: &'static str) -> bool {
 }
 """
 # the hidden files that a build needs
-SETTINGS = (Path(".cargo/config.toml"), Path(".config/many-seeds.toml"))
+HIDDEN_FILES = (
+    Path(".cargo/config.toml"),
+    Path(".config/many-seeds.toml"),
+    Path(".dockerignore"),
+    *(file.relative_to(ROOT) for file in ROOT.glob(".fuzz/checks/*.rs")),
+)
 
 
 def with_bugs(source: str, bugs: list[Bug]) -> str:
@@ -63,7 +68,7 @@ def copy_project(tree: Path) -> None:
 
 def plant(tree: Path, bugs: list[Bug]) -> None:
     """Gives `tree` the present sources with `bugs`. Only the files that differ are written."""
-    wanted = {file: (ROOT / file).read_bytes() for file in [*sources(ROOT), *SETTINGS]}
+    wanted = {file: (ROOT / file).read_bytes() for file in [*sources(ROOT), *HIDDEN_FILES]}
     for file in {bug.path for bug in bugs}:
         own = [bug for bug in bugs if bug.path == file]
         wanted[file] = with_bugs(wanted[file].decode(), own).encode()
