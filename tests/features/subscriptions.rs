@@ -578,6 +578,18 @@ fn events_that_have_not_left_the_killed_node_of_the_room_arrive() {
     assert_eq!(bodies(&bob.read_until("<body>after</body>")), ["one", "two", "after"]);
 }
 
+/// Cuts the first of three nodes off, and waits until both sides have noticed that.
+fn cut_off_first_node(nodes: &Nodes) {
+    nodes.wait_until_all_agree();
+    let first = nodes.list[0].placement.host;
+    for other in &nodes.list[1..] {
+        network::cut(first, other.placement.host);
+        network::cut(other.placement.host, first);
+    }
+    nodes.wait_until_those_agree(&[0]);
+    nodes.wait_until_those_agree(&[1, 2]);
+}
+
 #[test]
 fn subscriptions_are_merged_after_a_split() {
     simulated!(0..3);
@@ -592,13 +604,7 @@ fn subscriptions_are_merged_after_a_split() {
     wait_for_sessions(&nodes, 2);
     say(&mut ann, &room, "before");
     bob.read_until("<body>before</body>");
-    nodes.wait_until_all_agree();
-    for other in &nodes.list[1..] {
-        network::cut(near.placement.host, other.placement.host);
-        network::cut(other.placement.host, near.placement.host);
-    }
-    nodes.wait_until_those_agree(&[0]);
-    nodes.wait_until_those_agree(&[1, 2]);
+    cut_off_first_node(&nodes);
     room_command(near, &format!("subscribe {room} cyd@localhost"));
     room_command(near, &format!("affiliate {room} outcast eve@localhost"));
     for user in ["dan", "eve"] {
@@ -635,13 +641,7 @@ fn text_of_a_group_without_an_archive_reaches_the_other_side_of_a_split() {
     wait_for_sessions(&nodes, 2);
     say(&mut ann, &room, "before");
     bob.read_until("<body>before</body>");
-    nodes.wait_until_all_agree();
-    for other in &nodes.list[1..] {
-        network::cut(near.placement.host, other.placement.host);
-        network::cut(other.placement.host, near.placement.host);
-    }
-    nodes.wait_until_those_agree(&[0]);
-    nodes.wait_until_those_agree(&[1, 2]);
+    cut_off_first_node(&nodes);
     say(&mut ann, &room, "during");
     network::heal_all();
     nodes.wait_until_all_agree();
