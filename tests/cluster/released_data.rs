@@ -1,5 +1,5 @@
 //! What released versions have stored opens whole: their data folders, and their backups. The
-//! samples are in `tests/released`.
+//! samples are in `tests/released`. `JABIRU_PROGRAM` names another build that opens them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -42,9 +42,14 @@ fn samples((commit, ..): Release) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit)
 }
 
-fn prepare(count: usize) -> Nodes {
-    let nodes = Nodes::prepare(count, CONFIG);
-    nodes.list.iter().for_each(|node| node.configure("other.localhost", DOMAIN));
+fn prepare(count: usize, config: &str) -> Nodes {
+    let mut nodes = Nodes::prepare(count, config);
+    for node in &mut nodes.list {
+        node.configure("other.localhost", DOMAIN);
+        if let Ok(program) = std::env::var("JABIRU_PROGRAM") {
+            node.placement.program = program;
+        }
+    }
     nodes
 }
 
@@ -55,7 +60,7 @@ fn open_data(release: Release) -> Nodes {
 
 fn open_data_with(release: Release, adjust: fn(&mut Node)) -> Nodes {
     let (archive, (_, first_host, port)) = (samples(release).join("data.tar.zst"), release);
-    let mut nodes = prepare(3);
+    let mut nodes = prepare(3, CONFIG);
     let sample = nodes.folder.path().join("sample");
     std::fs::create_dir(&sample).expect("writable");
     let tar = sample.join("data.tar");
@@ -88,7 +93,7 @@ fn open_data_with(release: Release, adjust: fn(&mut Node)) -> Nodes {
 
 fn restore_backup(release: Release) -> Nodes {
     let backup = samples(release).join("backup");
-    let mut nodes = prepare(1);
+    let mut nodes = prepare(1, CONFIG);
     nodes.list[0].start();
     nodes.list[0].jabiru(&["restore", "--all", backup.to_str().expect("text")], "");
     nodes
@@ -365,8 +370,7 @@ fn open_database(release: Release, check: fn(&Node)) {
         server.sql(&["accounts", "contacts", "rooms", "messages"].map(rows).concat())
     };
     let before = views();
-    let mut nodes = Nodes::prepare(1, &format!("{CONFIG}\n[database]\nurl = \"{}\"", server.url()));
-    nodes.list[0].configure("other.localhost", DOMAIN);
+    let mut nodes = prepare(1, &format!("{CONFIG}\n[database]\nurl = \"{}\"", server.url()));
     nodes.list[0].start();
     nodes.wait_until_all_agree();
     check(&nodes.list[0]);

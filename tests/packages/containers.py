@@ -1,13 +1,15 @@
-"""Runs programs as a container engine would, without an engine or an image.
+"""Runs programs as a container engine would, without an engine.
 
-A container has its own root folder, user, host name and network address. The root has only the
-program, this machine's libraries, and the mounts that the caller names. Capabilities, seccomp, the
-process namespace and limits of CPU and memory are not reproduced. Use this only in `run_isolated`.
+A container has its own root folder, user, host name and network address. The root has only an unpacked
+image, or the program with this machine's libraries, and the mounts that the caller names.
+Capabilities, seccomp, the process namespace and limits of CPU and memory are not reproduced.
+Use this only in `run_isolated`.
 """
 
 import itertools
 import json
 import os
+import platform
 import re
 import shutil
 import signal
@@ -98,6 +100,10 @@ class Image:
     programs: dict
     # the empty folders that belong to the user
     folders: list = field(default_factory=list)
+    # the files of a real image, in place of this machine's libraries
+    root: Path | None = None
+    # the program of QEMU, if the image is for another architecture
+    emulator: str | None = None
 
 
 def jabiru_image():
@@ -126,6 +132,7 @@ class Container:
         search=(), directory="/", sysctls=None,
     ):
         self.name = host_name
+        self.image = image
         self.process = None
         self.folder = new_folder()
         self.root = self.folder / "root"
@@ -159,14 +166,20 @@ class Container:
             run("nsenter", *self.namespaces, "tee", "/proc/sys/" + key.replace(".", "/"), input=value)
 
     def mount(self, image, mounts, search, is_read_only):
-        (self.root / "etc").mkdir(parents=True)
+        if image.root:
+            run("cp", "--archive", "--link", image.root, self.root)
+        (self.root / "etc").mkdir(parents=True, exist_ok=True)
         run("mount", "--bind", self.root, self.root)
         resolver = f"nameserver {GATEWAY}\n"
         if search:
             resolver += f"search {' '.join(search)}\noptions ndots:5\n"
         (self.root / "etc/resolv.conf").write_text(resolver)
         (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n")
-        shared = ["/lib", "/lib64", "/usr/lib", "/etc/ssl/certs/ca-certificates.crt"]
+        shared = [] if image.root else ["/lib", "/lib64", "/usr/lib", "/etc/ssl/certs/ca-certificates.crt"]
+        if image.emulator:
+            # for the emulator and for `env`; the image's own libraries have other paths
+            shared = [f"/lib/{platform.machine()}-linux-gnu", "/lib64", "/lib/ld-linux-aarch64.so.1"]
+            shared = [path for path in shared if not os.path.lexists(self.root / path[1:])] + [image.emulator]
         files = {path: path for path in shared if os.path.exists(path)}
         files |= {"/.env": shutil.which("env"), **image.programs}
         own = [Mount(Path(source), target, True) for target, source in files.items()]
@@ -182,14 +195,20 @@ class Container:
         if is_read_only:
             run("mount", "-o", "remount,bind,ro", self.root)
 
+    def inside(self, command):
+        if self.image.emulator:
+            # QEMU does not search the path
+            command = [self.image.emulator, Path("/usr/bin") / command[0], *command[1:]]
+        return [*self.enter, *command]
+
     def start(self, command):
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
-                [*self.enter, *command], env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self.inside(command), env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     def execute(self, *command, check=True, stdin=""):
-        return run(*self.enter, *command, env=self.environment, check=check, input=stdin)
+        return run(*self.inside(command), env=self.environment, check=check, input=stdin)
 
     def stop(self, seconds, how=signal.SIGTERM):
         """Returns the exit code, which is negative if the process had to be killed."""

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by kubernetes.sh and compose.sh, after scripts/lib/install.
+# Sourced by kubernetes.sh, compose.sh and release.sh, after scripts/lib/install.
 
 need_nodes() {
     [ -x "${JABIRU_PROGRAM:-}" ] || { echo "JABIRU_PROGRAM must name the program jabiru" >&2; exit 2; }

@@ -43,7 +43,9 @@ def seconds(duration):
 class Project:
     """The commands of Compose that the manual uses."""
 
-    def __init__(self):
+    def __init__(self, images=None):
+        """`images` has the services that do not run one of `IMAGES`."""
+        self.images = images or {}
         self.services = read_services("--profile", "*")
         self.volumes = new_folder()
         self.running = {}
@@ -52,7 +54,7 @@ class Project:
     def create(self, name):
         service = self.services[name]
         assert set(service) <= APPLIED_KEYS | IGNORED_KEYS, set(service) - APPLIED_KEYS - IGNORED_KEYS
-        image = IMAGES[service["image"].split(":")[0]]
+        image = self.images.get(name) or IMAGES[service["image"].split(":")[0]]
         mounts = []
         for volume in service["volumes"]:
             source = Path(volume["source"])
@@ -84,6 +86,11 @@ class Project:
     def run(self, name, *command):
         container, entrypoint, _ = self.create(name)
         container.execute(*entrypoint, *command)
+
+    def set_up(self):
+        """The commands in the opening comment of the file."""
+        for line in re.findall(r"^#   docker compose run --rm (.*)", FILE.read_text(), re.MULTILINE):
+            self.run(*shlex.split(line))
 
     def up(self, *names):
         """`up --detach --wait`"""
@@ -138,8 +145,7 @@ class Compose(unittest.TestCase):
 
     def roll_and_scale(self, project):
         nodes = [f"node{number}" for number in range(1, 6)]
-        for line in re.findall(r"^#   docker compose run --rm (.*)", FILE.read_text(), re.MULTILINE):
-            project.run(*shlex.split(line))
+        project.set_up()
         project.up(*read_services())
         wait_until_all_agree(project.running["node1"], nodes[:3])
         chat = Chat("localhost", project.volumes / "keys/ca.pem", project.locate)
