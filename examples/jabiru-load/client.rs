@@ -30,8 +30,10 @@ use crate::{Mechanism, Target, Tls};
 /// Time limit for a login, and for an answer of the server.
 pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The local ports from which clients connect if they use several addresses (`--sources`).
-const PORTS: Range<u16> = 10_000..60_000;
+/// The local ports from which clients connect if they use several addresses (`--sources`). They are below
+/// those that Linux assigns, because it assigns no port that is bound at any address: a server on the same
+/// machine would have few left for its own connections.
+const PORTS: Range<u16> = 10_000..32_768;
 
 /// Maximum number of local ports that are tried for one connection.
 const PORT_ATTEMPTS_MAX: u32 = 1_000;
@@ -62,11 +64,11 @@ pub struct Dialer {
     tls: Arc<ClientConfig>,
     /// With `--resume`: the TLS settings of each session, which contain its session tickets.
     session_tls: Arc<Mutex<HashMap<usize, Arc<ClientConfig>>>>,
-    /// Salted passwords, by user and salt.
+    /// Salted passwords, by password and salt.
     salted: SaltedPasswords,
 }
 
-/// Cache of salted passwords, by username and salt. RFC 5802 §3 allows clients to store them.
+/// Cache of salted passwords, by password and salt. RFC 5802 §3 allows clients to store them.
 /// Without this cache, one core would compute the passwords of thousands of clients.
 type SaltedPasswords = Arc<Mutex<HashMap<(String, Vec<u8>), Vec<u8>>>>;
 
@@ -106,6 +108,12 @@ impl Dialer {
         format!("load{}", self.target.first + number / self.target.resources.max(1))
     }
 
+    /// The password of an account. It is not equal to the username, because servers may refuse such a
+    /// password.
+    fn password(&self, user: &str) -> String {
+        self.target.password.clone().unwrap_or_else(|| format!("pw-{user}"))
+    }
+
     /// The full JID of a session.
     pub fn jid(&self, number: usize) -> String {
         format!("{}@{}/r{number}", self.user(number), self.target.domain)
@@ -142,7 +150,7 @@ impl Dialer {
     pub async fn authenticate(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
         let mut client = self.connect_and_open(number, failed).await?;
         let user = self.user(number);
-        let password = password(&user);
+        let password = self.password(&user);
         match self.target.mechanism {
             Mechanism::Plain => client.authenticate_plain(&user, &password).await?,
             Mechanism::Scram1 => {
@@ -171,7 +179,7 @@ impl Dialer {
     pub async fn register(&self, number: usize) -> anyhow::Result<()> {
         let mut client = self.connect_and_open(number, 0).await?;
         let user = self.user(number);
-        let password = password(&user);
+        let password = self.password(&user);
         let form = format!("<username>{user}</username><password>{password}</password>");
         let query = format!("<query xmlns='jabber:iq:register'>{form}</query>");
         client.send(&format!("<iq type='set' id='reg'>{query}</iq>")).await?;
@@ -212,12 +220,6 @@ impl Dialer {
         let tls = TlsConnector::from(self.tls_of(number));
         Ok(Socket::Tls(Box::new(tls.connect(name, tcp).await?.into())))
     }
-}
-
-/// The password of an account. It is not equal to the username, because servers may refuse such a
-/// password.
-fn password(user: &str) -> String {
-    format!("pw-{user}")
 }
 
 /// Connects from one of `sources` loopback addresses. Also chooses the local port, because the
@@ -273,10 +275,15 @@ impl Client {
     /// Returns the next stanza with this name, and drops those before it. Fails if the server
     /// reports an error.
     pub async fn read_until(&mut self, name: &str) -> anyhow::Result<String> {
+        self.read_until_any(&[name]).await
+    }
+
+    /// Like [`Self::read_until`], for a stanza with one of these names.
+    pub async fn read_until_any(&mut self, names: &[&str]) -> anyhow::Result<String> {
         loop {
             while let Some((element, end)) = scan::next(&self.buffer) {
-                let (is_match, is_error) =
-                    (element.is(name), element.is("failure") || element.is("stream:error"));
+                let is_match = names.iter().any(|name| element.is(name));
+                let is_error = element.is("failure") || element.is("stream:error");
                 let text = String::from_utf8_lossy(element.text).into_owned();
                 let _ = self.buffer.split_to(end);
                 if is_match {
@@ -333,7 +340,7 @@ impl Client {
         };
         let salt = STANDARD.decode(field("s=")?)?;
         let iterations = field("i=")?.parse()?;
-        let key = (user.to_owned(), salt);
+        let key = (password.to_owned(), salt);
         let cached = cache.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         let salted = cached.unwrap_or_else(|| {
             let salted = hash.pbkdf2(password.as_bytes(), &key.1, iterations);

@@ -212,10 +212,9 @@ pub fn random_contact(
     (contact, format!("{}@{}", dialer.user(contact * resources), dialer.target.domain))
 }
 
-/// Waits for a line of input, or for its end.
-async fn read_line() -> anyhow::Result<()> {
-    spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await??;
-    Ok(())
+/// Waits for a line of input. Returns `None` at its end.
+pub async fn read_line() -> anyhow::Result<Option<String>> {
+    Ok(spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?)
 }
 
 impl Crowd {

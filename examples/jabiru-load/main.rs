@@ -87,11 +87,14 @@ pub struct Target {
     /// Number of the first account.
     #[arg(long, default_value_t = 0)]
     first: usize,
+    /// The password of all accounts. If they also have the same salt, it is hashed only once.
+    #[arg(long)]
+    password: Option<String>,
     /// Number of logins at the same time.
     #[arg(long, default_value_t = 64)]
     at_once: usize,
     /// Number of loopback addresses that clients connect from, beginning with 127.0.1.1. Each has
-    /// 28,000 ports.
+    /// 22,000 ports.
     #[arg(long, default_value_t = 1)]
     sources: u8,
     /// Process id of the server, to measure its CPU time and memory. Can be given several times.

@@ -1,5 +1,7 @@
 //! One device of a person: the phone, which sleeps half of the time, or the computer, which reads each text.
 
+mod steered;
+
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,6 +37,8 @@ pub struct Device {
     number: usize,
     random: StdRng,
     stream: Stream,
+    /// The index of the server of the latest connection, or of the latest attempt at one.
+    server: usize,
     /// The id of the latest message that the device has from its account's archive.
     archive_id: Option<String>,
     /// When the present connection was ready for live messages. `None` during a login.
@@ -47,13 +51,17 @@ pub struct Device {
 impl Device {
     /// The first login. The first device of a room creates it, and that of an account publishes its devices.
     pub async fn start(crowd: Rc<Crowd>, number: usize) -> anyhow::Result<Self> {
-        let stream = Stream::enable(crowd.dialer.login(number).await?).await?;
-        let random = StdRng::seed_from_u64(number as u64);
+        let server = number % crowd.servers.get();
+        let client = crowd.dialer.login_after(number, crowd.skips(number, server)).await?;
+        let stream = Stream::enable(client).await?;
+        // the devices of several load generators must not act at the same times
+        let random = StdRng::seed_from_u64((crowd.dialer.target.first * DEVICES + number) as u64);
         let mut device = Self {
             crowd,
             number,
             random,
             stream,
+            server,
             archive_id: None,
             ready_at: None,
             resumption_time: Duration::ZERO,
@@ -70,6 +78,9 @@ impl Device {
 
     /// Ends only by an error.
     pub async fn live(&mut self) -> anyhow::Result<()> {
+        if self.crowd.options.steered.is_some() {
+            return self.live_steered().await;
+        }
         self.receive_while(|phase| phase == Phase::Starting).await?;
         self.act().await?;
         self.crowd.counts.borrow_mut().finished_devices += 1;
@@ -102,7 +113,13 @@ impl Device {
 
     /// The server that a balancer chooses, as the number of servers to skip.
     fn draw_server(&mut self) -> usize {
-        self.random.random_range(0..self.crowd.dialer.target.server.len())
+        self.server = self.random.random_range(0..self.crowd.servers.get());
+        self.crowd.skips(self.number, self.server)
+    }
+
+    fn note_ready(&mut self) {
+        self.ready_at = Some(Instant::now());
+        self.crowd.places.borrow_mut()[self.number] = Some(self.server);
     }
 
     async fn receive_while(&mut self, goes_on: impl Fn(Phase) -> bool) -> anyhow::Result<()> {
@@ -149,13 +166,22 @@ impl Device {
     async fn sleep(&mut self, morning: Instant) -> anyhow::Result<Instant> {
         self.stream.lose_connection();
         sleep_until(morning).await;
-        let server = self.draw_server();
-        let client = Box::pin(self.crowd.dialer.authenticate(self.number, server)).await?;
-        self.stream.resume(client).await?;
+        let is_resumed = Box::pin(self.resume()).await?;
+        ensure!(is_resumed, "the server refuses to resume the stream");
         self.resumption_time = morning.elapsed();
-        self.ready_at = Some(Instant::now());
-        self.crowd.counts.borrow_mut().resumptions += 1;
         Ok(Instant::now() + self.draw_time(SLEEP_SECONDS))
+    }
+
+    /// Resumes the stream at any server. Returns `false` if the server refuses.
+    async fn resume(&mut self) -> anyhow::Result<bool> {
+        let server = self.draw_server();
+        let client = self.crowd.dialer.authenticate(self.number, server).await?;
+        let is_resumed = self.stream.resume(client).await?;
+        if is_resumed {
+            self.note_ready();
+            self.crowd.counts.borrow_mut().resumptions += 1;
+        }
+        Ok(is_resumed)
     }
 
     async fn take_action(&mut self, action: Action, due: Instant) -> anyhow::Result<()> {
@@ -174,6 +200,7 @@ impl Device {
             }
             Action::LogInAnew => {
                 self.stream.close().await?;
+                self.crowd.places.borrow_mut()[self.number] = None;
                 sleep_until(Instant::now() + self.draw_time(AWAY_SECONDS)).await;
                 return self.log_in_anew().await;
             }
@@ -189,6 +216,7 @@ impl Device {
     }
 
     async fn log_in_anew(&mut self) -> anyhow::Result<()> {
+        self.ready_at = None;
         let server = self.draw_server();
         let client = self.crowd.dialer.login_after(self.number, server).await?;
         self.stream = Stream::enable(client).await?;
@@ -199,7 +227,6 @@ impl Device {
 
     /// Gets the roster and the keys, becomes available, enters the room, and catches up.
     async fn go_online(&mut self) -> anyhow::Result<()> {
-        self.ready_at = None;
         // live messages change the id meanwhile
         let mut after = self.archive_id.clone();
         for request in stanzas::first_requests() {
@@ -218,7 +245,7 @@ impl Device {
                 break;
             }
         }
-        self.ready_at = Some(Instant::now());
+        self.note_ready();
         Ok(())
     }
 

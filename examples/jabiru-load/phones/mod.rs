@@ -3,6 +3,7 @@
 mod device;
 mod ledger;
 pub mod stanzas;
+mod steering;
 mod stream;
 
 use std::cell::{Cell, RefCell};
@@ -65,6 +66,11 @@ pub struct Phones {
     /// At the end, all devices log out, so that no sessions are left for a further measurement.
     #[arg(long)]
     log_out: bool,
+    /// Take commands from the standard input, instead of measuring for a fixed time: `traffic PERCENT`,
+    /// `servers COUNT`, `wait`, `report` and `finish`. At first, clients use the first so many servers.
+    /// Phones do not sleep, and devices come back if their connections fail.
+    #[arg(long, value_name = "SERVERS", conflicts_with_all = ["only_logins", "log_out"])]
+    steered: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +101,20 @@ struct Counts {
     /// Events of PEP.
     device_lists: u64,
     bounced: u64,
+    /// Logins of devices that could not resume after a failure. Only in a steered load.
+    forced_logins: u64,
+    /// Connections that have failed at a server that takes clients. Only in a steered load.
+    failed_connections: u64,
+}
+
+impl Counts {
+    /// Reports the actions and the resumptions since the counts were `first`.
+    fn report_since(&self, first: &Counts, report: &mut Report) {
+        for (at, name) in ACTION_NAMES.into_iter().enumerate() {
+            report.count(name, self.actions[at] - first.actions[at]);
+        }
+        report.count("resumptions", self.resumptions - first.resumptions);
+    }
 }
 
 /// What all devices share.
@@ -104,6 +124,12 @@ struct Crowd {
     /// Part of the names of the rooms.
     name: u32,
     phase: Cell<Phase>,
+    /// The share of their actions that the devices of a steered load take.
+    traffic_percent: Cell<u32>,
+    /// New connections go to the first so many servers.
+    servers: Cell<usize>,
+    /// For each device, the server at which it was last online. `None` while it is logged out.
+    places: RefCell<Vec<Option<usize>>>,
     /// Limits the logins outside [`Phase::Acting`].
     logins: Semaphore,
     ledger: RefCell<Ledger>,
@@ -118,6 +144,19 @@ impl Crowd {
         format!("{}-{number}@{}", self.name, self.options.rooms)
     }
 
+    fn use_servers(&self, count: usize) -> anyhow::Result<()> {
+        let known = self.dialer.target.server.len();
+        ensure!((1..=known).contains(&count), "the number of servers must be from 1 to {known}");
+        self.servers.set(count);
+        Ok(())
+    }
+
+    /// The number of servers that the dialer must skip to connect `device` to `server`.
+    fn skips(&self, device: usize, server: usize) -> usize {
+        let known = self.dialer.target.server.len();
+        server + known - device % known
+    }
+
     /// Waits for a state, but no longer than `limit`.
     async fn wait_for(&self, limit: Duration, is_reached: impl Fn(&Self) -> bool) -> bool {
         let deadline = Instant::now() + limit;
@@ -125,6 +164,30 @@ impl Crowd {
             sleep(Duration::from_millis(100)).await;
         }
         is_reached(self)
+    }
+
+    async fn wait_until_all_are_back(
+        &self,
+        are_back: impl Fn(&Self) -> bool,
+    ) -> anyhow::Result<()> {
+        // a device that has just logged out is back within five minutes of the day
+        let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / self.options.speed;
+        ensure!(self.wait_for(limit, are_back).await, "some devices do not come back");
+        Ok(())
+    }
+
+    fn report_delays(&self, report: &mut Report) {
+        for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
+            report.figure(name, self.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
+        }
+    }
+
+    fn report_faults(&self, report: &mut Report) {
+        let ledger = self.ledger.borrow();
+        report.count("lost", ledger.missing);
+        report.count("doubled", ledger.doubled);
+        report.count("overtaken", ledger.overtaken);
+        report.count("bounced", self.counts.borrow().bounced);
     }
 }
 
@@ -139,12 +202,18 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
         options: Phones { logins: options.logins.min(target.users), ..options.clone() },
         name: rand::random(),
         phase: Cell::new(Phase::Starting),
+        traffic_percent: Cell::new(0),
+        servers: Cell::new(target.server.len()),
+        places: RefCell::new(vec![None; target.users]),
         logins: Semaphore::new(target.at_once.max(1)),
         ledger: RefCell::default(),
         delays: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
         counts: RefCell::default(),
         received: Cell::new(0),
     });
+    if let Some(servers) = options.steered {
+        crowd.use_servers(servers)?;
+    }
     let mut report = Report::default();
     report.figure("mebibytes_before", mebibytes_together(&target.pid));
     let before = usage(&target.pid);
@@ -158,7 +227,8 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
                 starts.spawn_local(async move {
                     let _permit = crowd.logins.acquire().await?;
                     let jid = crowd.dialer.jid(number);
-                    let device = Device::start(Rc::clone(&crowd), number).await;
+                    // boxed, so that the tasks that wait for a permit take little memory
+                    let device = Box::pin(Device::start(Rc::clone(&crowd), number)).await;
                     anyhow::Ok((device.with_context(|| jid.clone())?, jid))
                 });
             }
@@ -183,6 +253,9 @@ async fn measure(
     mut report: Report,
 ) -> anyhow::Result<()> {
     wait_until_quiet(&crowd.received).await;
+    if crowd.options.steered.is_some() {
+        return steering::run_commands(crowd).await;
+    }
     if crowd.options.only_logins {
         let used = usage(&target.pid).since(before);
         let logins = target.users as f64;
@@ -208,20 +281,11 @@ async fn measure(
 async fn measure_load(target: &Target, crowd: &Crowd, report: &mut Report) -> anyhow::Result<()> {
     measure_actions(target, crowd, report).await;
     crowd.phase.set(Phase::Finishing);
-    // a device that has just logged out is back within five minutes of the day
-    let limit = RESPONSE_TIME_MAX + Duration::from_secs(300) / crowd.options.speed;
     let are_all_back = |crowd: &Crowd| crowd.counts.borrow().finished_devices == target.users;
-    ensure!(crowd.wait_for(limit, are_all_back).await, "some devices do not come back");
+    crowd.wait_until_all_are_back(are_all_back).await?;
     wait_for_missing(|| crowd.ledger.borrow().missing).await;
     wait_until_quiet(&crowd.received).await;
-    let (missing, doubled, overtaken) = {
-        let ledger = crowd.ledger.borrow();
-        (ledger.missing, ledger.doubled, ledger.overtaken)
-    };
-    report.count("lost", missing);
-    report.count("doubled", doubled);
-    report.count("overtaken", overtaken);
-    report.count("bounced", crowd.counts.borrow().bounced);
+    crowd.report_faults(report);
     let rounds = crowd.options.rounds as usize;
     let each = crowd.options.logins / rounds;
     if each > 0 {
@@ -241,11 +305,7 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     let (received, first) = (crowd.received.get(), *crowd.counts.borrow());
     let own_before = own_cpu_time();
     measure_periods(&target.pid, duration, crowd.options.rounds, MEMORY_SAMPLES, report).await;
-    let last = *crowd.counts.borrow();
-    for (at, name) in ACTION_NAMES.into_iter().enumerate() {
-        report.count(name, last.actions[at] - first.actions[at]);
-    }
-    report.count("resumptions", last.resumptions - first.resumptions);
+    crowd.counts.borrow().report_since(&first, report);
     // of one account, in seconds at speed 1: its computer is always awake, and its phone half of the time
     let lifetime = duration.as_secs_f64() * f64::from(crowd.options.speed);
     let accounts = (target.users / DEVICES) as f64;
@@ -253,9 +313,7 @@ async fn measure_actions(target: &Target, crowd: &Crowd, report: &mut Report) {
     let cycle = SLEEP_SECONDS.start + SLEEP_SECONDS.end;
     report.figure("planned_resumptions", accounts * lifetime / cycle);
     report.count("received", crowd.received.get() - received);
-    for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
-        report.figure(name, crowd.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
-    }
+    crowd.report_delays(report);
     report.figure("own_cpu_share", (own_cpu_time() - own_before) / duration.as_secs_f64());
 }
 

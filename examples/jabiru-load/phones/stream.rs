@@ -80,16 +80,29 @@ impl Stream {
         self.ack_due = None;
     }
 
-    /// Continues on `client`, which has authenticated.
-    pub async fn resume(&mut self, mut client: Client) -> anyhow::Result<()> {
+    /// Continues on `client`, which has authenticated. Returns `false` if the server refuses.
+    pub async fn resume(&mut self, mut client: Client) -> anyhow::Result<bool> {
         let request = format!("<resume xmlns='{SM}' previd='{}' h='{}'/>", self.id, self.received);
         client.send(&request).await?;
-        let resumed = timeout(RESPONSE_TIME_MAX, client.read_until("resumed")).await;
-        self.note_ack(&resumed.context("the stream is not resumed")??)?;
+        let answer =
+            timeout(RESPONSE_TIME_MAX, client.read_until_any(&["resumed", "failed"])).await;
+        let answer = answer.context("the stream is not resumed")??;
+        let is_resumed = answer.starts_with("<resumed");
+        if is_resumed || attribute(&answer, "h").is_some() {
+            self.note_ack(&answer)?;
+        }
+        if !is_resumed {
+            return Ok(false);
+        }
         self.output = self.unacknowledged.iter().map(String::as_str).collect();
         self.wants_ack = !self.output.is_empty();
         self.client = Some(client);
-        Ok(())
+        Ok(true)
+    }
+
+    /// The messages that a device sends again on a new stream, if this one cannot be resumed.
+    pub fn take_unacknowledged_messages(&mut self) -> Vec<String> {
+        self.unacknowledged.drain(..).filter(|stanza| stanza.starts_with("<message")).collect()
     }
 
     /// Logs out, and waits until the server has ended the session. Stanzas that still come are not read.
@@ -100,6 +113,8 @@ impl Stream {
         self.flush().await?;
         let mut client = self.client.take().context("no connection")?;
         while client.read().await.is_ok() {}
+        // the server has handled them before the end of the stream
+        self.unacknowledged.clear();
         Ok(())
     }
 
