@@ -9,6 +9,7 @@
 //! `default-allocations` allocations, and `default-tasks` gives the CPU time of single threads and tasks.
 //! `real` compares a message as current clients write it with a bare body, with one device and with two.
 //! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
+//! `full-size` has 135,000 sessions on nine nodes, of which one is killed. It too runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives. Prosody takes most of their time, unless
 //! `JABIRU_WITHOUT_PROSODY` is set.
 //! `conversations` measures their list, and a search, in an archive of `JABIRU_MESSAGES` messages.
@@ -21,7 +22,8 @@
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
 //! With PostgreSQL and S3: `database-chat`, `database-login`, `database-whole-login`, `database-accounts`,
-//! `database-page`, `database-file`. They all have message archives.
+//! `database-page`, `database-file`. They all have message archives. `stores` compares the nodes' disks with
+//! PostgreSQL, and times acknowledgements.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
 //! turn with the other servers. `default-before` and `phone-costs` compare only the two builds.
@@ -37,6 +39,9 @@
 
 #[path = "../tests/support/mod.rs"]
 mod support;
+
+#[path = "../examples/jabiru-load/machine.rs"]
+mod machine;
 
 #[path = "peers/allocations.rs"]
 mod allocations;
@@ -64,6 +69,10 @@ mod default;
 mod ejabberd;
 #[path = "peers/filter.rs"]
 mod filter;
+#[path = "peers/full_size.rs"]
+mod full_size;
+#[path = "peers/generator.rs"]
+mod generator;
 #[path = "peers/groups.rs"]
 mod groups;
 #[path = "peers/growth.rs"]
@@ -82,6 +91,8 @@ mod prosody;
 mod quiet;
 #[path = "peers/resumption.rs"]
 mod resumption;
+#[path = "peers/rings.rs"]
+mod rings;
 #[path = "peers/server.rs"]
 mod server;
 #[path = "peers/single_tasks.rs"]
@@ -122,7 +133,7 @@ const OTHER_FILES: usize = 1_000;
 const RESOURCES: usize = 20;
 
 /// Number of loopback addresses from which the load generator opens [`MANY_SESSIONS`] connections.
-const SOURCES: &str = "4";
+const SOURCES: &str = "16";
 
 /// The settings of a measurement, and the files that it uses.
 struct Setup {
@@ -326,8 +337,9 @@ fn register_accounts(setup: &Setup, services: &[Box<dyn Service>], count: usize,
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let is_long = |name: &str| ["day", "full-size"].contains(&name);
     let wanted =
-        |name: &str| (args.is_empty() && name != "day") || args.iter().any(|arg| arg == name);
+        |name: &str| (args.is_empty() && !is_long(name)) || args.iter().any(|arg| arg == name);
     let setup = Setup::new();
     let mut table = Table::default();
     let results_file = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-peers.json");
@@ -357,7 +369,9 @@ fn main() {
         ("default-calls", default::calls),
         ("default-allocations", allocations::allocations),
         ("default-tasks", single_tasks::shares),
+        ("stores", default::stores),
         ("day", day::day),
+        ("full-size", full_size::full_size),
         ("across", across),
         ("presence", presence),
         ("room", groups::room),

@@ -32,8 +32,12 @@ const FIRST_LOAD: usize = 10_000;
 const STEP_SECONDS: usize = 30;
 
 /// The load of a confirming run times its duration. Each node of Jabiru fills a journal of its archives with
-/// two thirds of this traffic. The other servers get the same amount.
+/// two thirds of this traffic.
 const CONFIRMING_DEVICE_SECONDS: usize = 14_000_000;
+
+/// A server without such journals gets the same amount, but for at most this time. A shorter run is to its
+/// advantage, because its archives stay smaller.
+const CONFIRMING_SECONDS_MAX: usize = 180;
 
 /// Number of sets of accounts. A search with more runs uses them again.
 const ACCOUNT_SETS: usize = 16;
@@ -111,8 +115,11 @@ impl Search<'_> {
     /// Lowers the speed until a long run counts. That run is then the last one.
     fn confirm(&mut self, mut speed: usize) -> bool {
         while speed > 0 {
-            let seconds = CONFIRMING_DEVICE_SECONDS / (speed * self.sessions);
+            let mut seconds = CONFIRMING_DEVICE_SECONDS / (speed * self.sessions);
             let before = self.service.rewritten_journals();
+            if before.is_empty() {
+                seconds = seconds.min(CONFIRMING_SECONDS_MAX);
+            }
             if self.passes(speed, seconds.max(2 * STEP_SECONDS)) {
                 let after = self.service.rewritten_journals();
                 let has_each_node_rewritten =

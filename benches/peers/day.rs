@@ -3,17 +3,17 @@
 //! number of sessions on each node, and `JABIRU_MINUTES` the duration of all runs together. With `JABIRU_SPEED`,
 //! each session acts so many times as often. `JABIRU_SINGLE_NODE=1` adds one node with the same load.
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 
+use crate::generator::{Generator, highest, sum};
 use crate::ours::{ARCHIVES, Ours};
 use crate::server::{DOMAIN, Service};
 use crate::support::crowds::size;
 use crate::table::Table;
 use crate::with_postgres::Database;
-use crate::{KillOnDrop, SOURCES, Setup, cap_to_file_limit};
+use crate::{SOURCES, Setup, cap_to_file_limit};
 
 const NODES: usize = 3;
 
@@ -25,22 +25,17 @@ pub const CONTACTS: usize = 50;
 pub const EJABBERD_MODULES: &str =
     "  mod_carboncopy: {}\n  mod_muc: { default_room_options: { mam: true } }\n";
 
-/// A load generator whose clients are online.
-struct Crowd {
-    process: KillOnDrop,
-    output: Box<dyn BufRead>,
-}
-
 /// Runs the part `day`.
 pub fn day(setup: &Setup, table: &mut Table) {
     let sessions = cap_to_file_limit(size("JABIRU_SESSIONS", 15_000));
     let (accounts, minutes) = (sessions / DEVICES, size("JABIRU_MINUTES", 30));
     for_each_service(setup, NODES, accounts, "", |service| {
         // a process cannot open the connections of all nodes, so there are as many as nodes
-        let start = |at| Crowd::log_in(setup, service, at * accounts, sessions, minutes);
-        let mut crowds: Vec<Crowd> = (0..NODES).map(start).collect();
-        crowds.iter_mut().for_each(Crowd::begin);
-        match crowds.iter_mut().map(Crowd::results).collect::<Option<Vec<_>>>() {
+        let start = |at| log_in(setup, service, at * accounts, sessions, minutes);
+        let mut generators: Vec<Generator> = (0..NODES).map(start).collect();
+        generators.iter_mut().for_each(|generator| generator.send(""));
+        // a load ends with an error if the service falls a minute behind
+        match generators.iter_mut().map(Generator::results).collect::<Option<Vec<_>>>() {
             Some(results) => add(table, service.name(), &results),
             None => eprintln!("  {}: no figures, because its load has failed", service.name()),
         }
@@ -101,60 +96,40 @@ pub fn add_usage(table: &mut Table, load: &str, service: &str, results: &Value) 
 /// Each of the `results` has the CPU time and the memory of the whole service.
 fn add(table: &mut Table, service: &str, results: &[Value]) {
     add_usage(table, "day", service, &results[0]);
-    let figures = |key| results.iter().map(move |one| one[key].as_f64().expect("a figure"));
     let mut add = |row: &str, figure: &Value| table.add(&format!("day, {row}"), service, figure);
     for key in ["chat_messages", "room_messages", "changes_of_presence", "logins", "received"] {
-        add(&key.replace('_', " "), &figures(key).sum::<f64>().into());
+        add(&key.replace('_', " "), &sum(results, key).into());
     }
-    add("delivery, p99 ms", &figures("p99_milliseconds").fold(0.0, f64::max).into());
+    add("delivery, p99 ms", &highest(results, "p99_milliseconds").into());
     for one in results {
         eprintln!("  {service}: {one}");
         table.check_delivery(service, one);
     }
 }
 
-impl Crowd {
-    fn log_in(
-        setup: &Setup,
-        service: &dyn Service,
-        first: usize,
-        sessions: usize,
-        minutes: usize,
-    ) -> Crowd {
-        let mut load = setup.load_command("day", service, true);
-        load.args(["--wait", "--sources", SOURCES, "--at-once", "16"]);
-        for (option, number) in [
-            ("--first", first),
-            ("--users", sessions),
-            ("--resources", DEVICES),
-            ("--contacts", CONTACTS),
-            ("--seconds", 60 * minutes),
-            ("--rounds", setup.runs),
-            ("--speed", size("JABIRU_SPEED", 1)),
-        ] {
-            load.args([option, &number.to_string()]);
-        }
-        let load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut process = KillOnDrop(load.expect("the process starts"));
-        let output = Box::new(BufReader::new(process.0.stdout.take().expect("a pipe")));
-        let mut crowd = Crowd { process, output };
-        assert_eq!(crowd.read_line(), "ready\n", "the load on {} has failed", service.name());
-        eprintln!("  {}: {sessions} further sessions are online", service.name());
-        crowd
+/// Starts a load generator, and waits until its clients are online.
+fn log_in(
+    setup: &Setup,
+    service: &dyn Service,
+    first: usize,
+    sessions: usize,
+    minutes: usize,
+) -> Generator {
+    let mut load = setup.load_command("day", service, true);
+    load.args(["--wait", "--sources", SOURCES, "--at-once", "16"]);
+    for (option, number) in [
+        ("--first", first),
+        ("--users", sessions),
+        ("--resources", DEVICES),
+        ("--contacts", CONTACTS),
+        ("--seconds", 60 * minutes),
+        ("--rounds", setup.runs),
+        ("--speed", size("JABIRU_SPEED", 1)),
+    ] {
+        load.args([option, &number.to_string()]);
     }
-
-    fn begin(&mut self) {
-        writeln!(self.process.0.stdin.as_ref().expect("a pipe")).expect("the load runs");
-    }
-
-    /// `None` if the load has ended with an error, as it does if the service falls a minute behind.
-    fn results(&mut self) -> Option<Value> {
-        serde_json::from_str(&self.read_line()).ok()
-    }
-
-    fn read_line(&mut self) -> String {
-        let mut line = String::new();
-        self.output.read_line(&mut line).expect("text");
-        line
-    }
+    let mut generator = Generator::start(&mut load);
+    generator.wait_until_ready(service.name());
+    eprintln!("  {}: {sessions} further sessions are online", service.name());
+    generator
 }

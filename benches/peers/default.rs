@@ -88,6 +88,31 @@ pub fn default(_: &Setup, table: &mut Table) {
     }
 }
 
+/// Runs the part `stores`: the nodes' disks, PostgreSQL, and ejabberd with the same database server. All
+/// keep archives.
+pub fn stores(setup: &Setup, table: &mut Table) {
+    let database = Database::start(setup);
+    let on_disks = Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
+    let in_database = database.ours(setup, NODES, "");
+    let theirs = database.ejabberd(setup, NODES);
+    // new accounts for each load, whose archives are empty
+    let used_accounts = Cell::new(0);
+    let accounts = || used_accounts.replace(used_accounts.get() + 1);
+    for _ in 0..setup.runs {
+        for load @ (_, subcommand, options) in [SATURATED, CALM] {
+            let args = [OPTIONS, options].concat();
+            let measure = |service: &dyn Service| {
+                setup.load_with_accounts(accounts(), subcommand, service, &args)
+            };
+            add(table, load, on_disks.name(), &measure(&on_disks));
+            let results = measure_archived(&in_database, "jabiru.records", measure);
+            add(table, load, "Jabiru with PostgreSQL", &results);
+            let results = measure_archived(&theirs, "archive", measure);
+            add(table, load, "ejabberd with PostgreSQL", &results);
+        }
+    }
+}
+
 /// Runs the part `default-before`: the cost of this build beside that of `JABIRU_BEFORE`.
 pub fn before(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {

@@ -32,11 +32,16 @@ impl Ours {
     }
 
     /// Like [`Self::start`]. `extra` is appended to the configuration of each node.
-    pub fn start_with(mut placements: Vec<Placement>, extra: &str) -> Ours {
+    pub fn start_with(placements: Vec<Placement>, extra: &str) -> Ours {
+        Ours::prepare(placements, extra).started()
+    }
+
+    /// Like [`Self::start_with`], but no node runs yet.
+    pub fn prepare(mut placements: Vec<Placement>, extra: &str) -> Ours {
         if let Ok(program) = std::env::var("JABIRU_PROGRAM") {
             placements.iter_mut().for_each(|placement| placement.program.clone_from(&program));
         }
-        Ours::start_named("Jabiru", placements, &format!("{LOAD_CONFIG}{ACCOUNT_RATES}{extra}"))
+        Ours::prepare_named("Jabiru", placements, &format!("{LOAD_CONFIG}{ACCOUNT_RATES}{extra}"))
     }
 
     /// Like [`Self::start_with`], with the build that `JABIRU_BEFORE` names. Returns `None` if this
@@ -48,14 +53,11 @@ impl Ours {
         let output = Command::new(&program).args(probe).output().expect("the process starts");
         let has_rates = !String::from_utf8_lossy(&output.stderr).contains("unknown field");
         let rates = if has_rates { ACCOUNT_RATES } else { "" };
-        Some(Ours::start_named(
-            "Jabiru before",
-            placements,
-            &format!("{LOAD_CONFIG}{rates}{extra}"),
-        ))
+        let config = format!("{LOAD_CONFIG}{rates}{extra}");
+        Some(Ours::prepare_named("Jabiru before", placements, &config).started())
     }
 
-    fn start_named(name: &'static str, placements: Vec<Placement>, config: &str) -> Ours {
+    fn prepare_named(name: &'static str, placements: Vec<Placement>, config: &str) -> Ours {
         // like the other servers, it has archives only if the benchmark names them
         let archives = if config.contains("[archive]") { "" } else { "[archive]\nenabled = false" };
         let mut nodes = Nodes::prepare_at(placements, &format!("{config}\n{archives}"));
@@ -63,10 +65,13 @@ impl Ours {
             // as on the other servers: no log line for each session
             node.placement.environment.push(("JABIRU_LOG__LEVEL".into(), "warn".into()));
             node.configure("[c2s]", "[c2s]\nrequire_tls = false");
-            node.start();
         }
-        nodes.wait_until_all_agree();
         Ours { nodes, name }
+    }
+
+    fn started(mut self) -> Ours {
+        self.heal();
+        self
     }
 }
 

@@ -21,7 +21,7 @@ use crate::support::postgres::{self, Postgres};
 const EJABBERD_SCHEMA: &str = "/usr/share/ejabberd/sql/pg.sql";
 
 /// The iterations of ejabberd's SCRAM keys.
-const ITERATIONS: u32 = 4_096;
+pub const ITERATIONS: u32 = 4_096;
 
 /// A PostgreSQL server with a database for each service.
 #[derive(Clone)]
@@ -118,13 +118,9 @@ impl<S> WithPostgres<S> {
 impl WithPostgres<Ejabberd> {
     /// Creates the accounts of the load generator. ejabberd would take 20 ms for each.
     pub fn add_accounts(&self, setup: &Setup, count: usize) {
-        let (hash, mut rows) = (HashFunction::Sha1, String::new());
+        let mut rows = String::new();
         for number in 0..count {
-            let salt: [u8; 16] = rand::random();
-            let salted = hash.pbkdf2(format!("pw-load{number}").as_bytes(), &salt, ITERATIONS);
-            let stored_key = hash.digest(&hash.hmac(&salted, b"Client Key"));
-            let keys = [stored_key, hash.hmac(&salted, b"Server Key"), salt.to_vec()];
-            let keys = keys.map(|key| STANDARD.encode(key)).join("\t");
+            let keys = scram_keys(&format!("pw-load{number}")).join("\t");
             rows += &format!("load{number}\t{keys}\t{ITERATIONS}\n");
         }
         let path = setup.folder.path().join("accounts.tsv");
@@ -146,6 +142,15 @@ impl WithPostgres<Ejabberd> {
              WHERE step <> 0"
         ));
     }
+}
+
+/// The stored key, the server key and a new salt for SCRAM-SHA-1, as ejabberd stores them.
+pub fn scram_keys(password: &str) -> [String; 3] {
+    let hash = HashFunction::Sha1;
+    let salt: [u8; 16] = rand::random();
+    let salted = hash.pbkdf2(password.as_bytes(), &salt, ITERATIONS);
+    let stored_key = hash.digest(&hash.hmac(&salted, b"Client Key"));
+    [stored_key, hash.hmac(&salted, b"Server Key"), salt.to_vec()].map(|key| STANDARD.encode(key))
 }
 
 impl<S: Service> Service for WithPostgres<S> {
