@@ -496,6 +496,10 @@ impl C2sStream<'_> {
         if stanza.lang.is_none() {
             stanza.lang.clone_from(&self.lang);
         }
+        // a client's error must not pass for a refusal, so it gets the language of the server's stream header
+        if stanza.is_temporary_refusal() {
+            stanza.lang = Some("en".into());
+        }
     }
 
     /// If `stanza` is an IQ request that this server itself answers, records it in the session's copy. If

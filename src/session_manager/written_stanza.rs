@@ -1,6 +1,8 @@
 //! Reads stanzas that this server has serialised, without parsing them.
 
+use bytes::Bytes;
 use jabiru_xmpp::kind::StanzaClass;
+use jabiru_xmpp::stanza::Stanza;
 
 /// Prefix of the id of a push: an IQ that tells a session of a change of its roster or block list.
 pub const PUSH_ID_START: &str = "push-";
@@ -24,11 +26,11 @@ pub(crate) fn behind_tag(xml: &[u8]) -> &[u8] {
     memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
 }
 
-/// Whether `stanza` is an error of type `wait` for a message, in the form that this server writes.
-pub fn is_temporary_message_error(stanza: &[u8]) -> bool {
+/// [`Stanza::is_temporary_refusal`] for a written stanza. Only a message of type `error` is parsed.
+pub fn is_temporary_message_error(stanza: &Bytes) -> bool {
     StanzaClass::of(stanza).is_message()
         && written_attribute(stanza, b" type='") == b"error"
-        && memchr::memmem::find(stanza, b"<error type='wait'").is_some()
+        && Stanza::parse_to_inspect(stanza.clone()).is_ok_and(|error| error.is_temporary_refusal())
 }
 
 /// Whether `stanza` is an answer to a session's IQ request, or a push of its roster or block list. Such a

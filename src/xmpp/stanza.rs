@@ -372,6 +372,19 @@ impl Stanza {
         Some(self.answer(self.kind.to_error(), payload.into()))
     }
 
+    /// Whether this is an error of type `wait` with which a server or a service refuses a message.
+    ///
+    /// A client's error does not count. Its `from` does not suffice to tell, because a refusal comes from
+    /// the message's `to`, which can be a full JID too. But [`Self::error`] sets no `xml:lang`, whereas the
+    /// server gives one to such an error of its own clients.
+    pub fn is_temporary_refusal(&self) -> bool {
+        let is_of_client =
+            || self.lang.is_some() && self.from.as_ref().and_then(Jid::resource).is_some();
+        self.kind == Kind::Message(MessageType::Error)
+            && !is_of_client()
+            && message::has_temporary_error(self)
+    }
+
     /// Builds the IQ result that answers this request, with `payload` as its content. Returns
     /// `None` if this stanza is not a request.
     pub fn result(&self, payload: Bytes) -> Option<Self> {

@@ -185,6 +185,24 @@ fn client_that_has_missed_a_temporary_error_is_told_no_count() {
     assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
 }
 
+#[test]
+fn client_that_has_missed_an_error_of_another_client_is_told_its_count() {
+    simulated!();
+    let nodes = start(1, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    let mut juliet = juliet(&nodes, 0);
+    juliet.send(
+        b"<message type='error' id='own' to='romeo@localhost/garden'><error type='wait'>\
+          <internal-server-error xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/></error></message>",
+    );
+    // written, but lost with the connection
+    romeo.raw.read_until("<error type='wait'");
+    let _replacement = ResumableClient::online(&nodes, 0, "garden");
+    romeo.raw.read_until_closed();
+    let failed = romeo.resume(&nodes, 0);
+    assert!(failed.starts_with("<failed") && failed.contains(" h='1'"), "{failed}");
+}
+
 /// The other occupants must not be told that the client was removed (status 333) because of the room's
 /// messages that it has not acknowledged.
 #[test]

@@ -4,7 +4,7 @@ use std::thread::sleep;
 
 use jabiru_simulator::{seed, simulated};
 
-use super::interrupted_work::{GAP, cut_off, device};
+use super::interrupted_work::{GAP, cut_off, device, send_words};
 use super::net::TestNetwork;
 use super::session_copies::{FILLER, resume, start_in_backup_order};
 use crate::support::resumption::{
@@ -139,10 +139,18 @@ fn client_that_has_missed_a_temporary_error_is_told_no_count_during_a_fork() {
     simulated!();
     let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
     let mut juliet = juliet(&nodes, own);
-    juliet.send(
-        b"<message type='error' id='refused' to='romeo@localhost/phone'><error type='wait'>\
-          <internal-server-error xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/></error></message>",
-    );
+    let (room, muc) = ("hall@conference.localhost", "http://jabber.org/protocol/muc");
+    let enter = |nick: &str| format!("<presence to='{room}/{nick}'><x xmlns='{muc}'/></presence>");
+    juliet.send(enter("Juliet").as_bytes());
+    juliet.read_until("<subject");
+    let field = "<field var='muc#roomconfig_slow_mode_duration'><value>600</value></field>";
+    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+    let query = format!("<query xmlns='{muc}#owner'>{form}</query>");
+    juliet.send(format!("<iq type='set' id='slow' to='{room}'>{query}</iq>").as_bytes());
+    juliet.read_until("id='slow'");
+    phone.raw.send(enter("Romeo").as_bytes());
+    phone.raw.read_until("<subject");
+    send_words(&mut phone.raw, (room, "groupchat"), 1..=2, GAP);
     // written, but lost with the connection
     phone.raw.read_until("<error type='wait'");
     cut_off(&hosts, backup, &[own, third]);
