@@ -12,6 +12,7 @@ use jabiru_cluster::node::NodeId;
 
 use crate::commit::intent::BucketCursor;
 use crate::core::anti_entropy::comparison_schedule::ComparisonSchedule;
+use crate::core::anti_entropy::joining_peers::PeerGrowth;
 use crate::core::anti_entropy::page_size::PageSize;
 use crate::core::anti_entropy::table_copy::TableCopy;
 use crate::core::events::DurableAction;
@@ -39,6 +40,8 @@ pub(crate) struct Comparisons {
     /// When this node has last lost a member, by the monotonic clock.
     pub(crate) lost_at: Option<u64>,
     pub(crate) copy: TableCopy,
+    /// The sizes of the stores of joining members, as comparisons have last seen them.
+    pub(super) peer_growth: BTreeMap<NodeId, PeerGrowth>,
     /// For each node, the number of comparisons in a row whose rows the disk has not taken.
     pub(crate) unwritten_counts: BTreeMap<NodeId, u32>,
     /// The members that have left a request unanswered since the last complete comparison with them.
@@ -73,6 +76,8 @@ pub(crate) struct Comparison {
     /// Whether this node is copying whole tables (`table_copy`). Afterwards, the comparison begins
     /// again.
     pub(crate) is_copying: bool,
+    /// Whether this comparison has completed a copy. It makes no second one.
+    pub(crate) has_copied: bool,
     /// Whether the disk has not taken a page, so that the comparison cannot succeed.
     pub(crate) has_failed_write: bool,
     /// Whether rows were refused, so that the next comparison may find the same difference.
@@ -99,8 +104,8 @@ pub(crate) enum ComparisonStep {
 pub(crate) enum PagePosition {
     /// The rows of differing buckets are being fetched, and the page begins at this position.
     Buckets(BucketCursor),
-    /// Whole tables are being copied. Contains the key ranges that remain to be fetched. The page
-    /// begins at the start of the first range.
+    /// Whole tables are being copied or scanned. Contains the key ranges that remain to be fetched.
+    /// The page begins at the start of the first range.
     Ranges(Vec<KeyRange>),
 }
 
@@ -128,6 +133,7 @@ impl Comparisons {
         let arrived = self.schedule.update_members(members, now);
         self.unwritten_counts.retain(|node, _| members.contains(*node) && !arrived.contains(node));
         self.unanswered_nodes.retain(|node| members.contains(*node) && !arrived.contains(node));
+        self.peer_growth.retain(|node, _| members.contains(*node));
         if std::mem::take(&mut self.has_refused) {
             // other members may change cluster time, and the refused rows may then be accepted
             self.schedule.compare_all(now);

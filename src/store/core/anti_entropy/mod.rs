@@ -4,6 +4,7 @@
 //! In a **comparison** with another node, this node first compares the checksums of the groups, and
 //! then the checksums of the buckets in each group that differs. Finally it fetches the rows of the
 //! buckets that differ. If this node lacks most rows, it first copies whole tables (`table_copy`).
+//! A comparison with a node that is still copying may be postponed (`joining_peers`).
 //!
 //! Rows are fetched in pages, one after the other. The next pages are fetched while earlier ones
 //! wait for the disk, so that a slow disk writes many pages with one sync. About 32 MiB of fetched
@@ -11,6 +12,7 @@
 
 pub(super) mod comparison;
 pub(crate) mod comparison_schedule;
+mod joining_peers;
 mod page_size;
 mod table_copy;
 
@@ -72,6 +74,7 @@ impl DurableCore {
             unwritten_pages: 0,
             unwritten_bytes: 0,
             is_copying: false,
+            has_copied: false,
             has_failed_write: false,
             has_refused_rows: false,
             fetched_rows: 0,
@@ -212,7 +215,10 @@ impl DurableCore {
                 let incoming = IncomingRows { is_sender_stale, ..self.incoming_rows(at, rows) };
                 comparison.next_page =
                     (!rest.is_empty()).then(|| PagePosition::Ranges(rest.clone()));
-                (incoming, Some(rest))
+                if rest.is_empty() && !comparison.is_copying {
+                    self.comparisons.copy.finish_scan();
+                }
+                (incoming, comparison.is_copying.then_some(rest))
             }
         };
         let bytes = incoming.rows.iter().map(|(key, row)| key.len() + row.len()).sum();
@@ -315,6 +321,10 @@ impl DurableCore {
         if groups.is_empty() {
             return Some(ComparisonAction::Done);
         }
+        let peer_rows = comparison.peer_summary.map_or(0, |summary| summary.rows);
+        if self.must_postpone(at, comparison.node, peer_rows, checksums.row_count()) {
+            return None;
+        }
         Some(ComparisonAction::RequestBucketChecksums(groups))
     }
 
@@ -322,7 +332,7 @@ impl DurableCore {
     /// rows. If many buckets differ, prepares to copy whole tables instead. Returns the next step
     /// of the comparison, or `None` if `answer` is malformed.
     fn handle_bucket_checksums(
-        &self,
+        &mut self,
         checksums: &BucketChecksums,
         comparison: &mut Comparison,
         answer: &[u8],
@@ -341,14 +351,16 @@ impl DurableCore {
             let fetched = differing.into_iter().filter(|bucket| must_discard || has_rows(bucket));
             comparison.differing_buckets.extend(fetched);
         }
-        let ranges = self.comparisons.copy.ranges_to_copy(
-            checksums.row_count(),
-            comparison.peer_summary,
-            comparison.differing_buckets.len(),
-        );
         // only the comparison of buckets finds the rows that a stale node has to discard
-        let ranges = ranges.filter(|_| !must_discard);
+        let peer = comparison.peer_summary.filter(|_| !must_discard);
+        let bucket_count = comparison.differing_buckets.len();
+        let copy = &mut self.comparisons.copy;
+        if !comparison.has_copied {
+            copy.renew(checksums.row_count(), peer);
+        }
+        let ranges = copy.ranges_to_copy(checksums.row_count(), peer, bucket_count);
         comparison.is_copying = ranges.is_some();
+        let ranges = ranges.or_else(|| copy.begin_scan(peer, bucket_count));
         comparison.next_page =
             ranges.map(PagePosition::Ranges).or_else(|| comparison.first_page_of_chunk());
         Some(ComparisonAction::FetchRows)
@@ -483,6 +495,7 @@ impl DurableCore {
         } else if comparison.has_failed_write {
             self.continue_comparison(at, comparison, None, out);
         } else if std::mem::take(&mut comparison.is_copying) {
+            comparison.has_copied = true;
             comparison.has_found_difference = false;
             comparison.step = ComparisonStep::GroupChecksums;
             comparison.asked_at = at.steady;
