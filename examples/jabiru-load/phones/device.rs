@@ -294,7 +294,13 @@ impl Device {
         // what a resumed stream repeats may have a delay too, but must be in order and come once
         let is_old =
             result_id.is_some() || (self.ready_at.is_none() && message.contains("<delay "));
-        let way = if is_old { Way::CatchingUp } else { Way::Live };
+        let way = if is_old {
+            Way::CatchingUp
+        } else if message.contains("urn:xmpp:carbons:2") {
+            Way::Carbon
+        } else {
+            Way::Live
+        };
         let doubled = self.crowd.ledger.borrow().doubled;
         let new = self.crowd.ledger.borrow_mut().note_arrival(id, self.number, way);
         if doubled < PRINTED_REPEATS_MAX && self.crowd.ledger.borrow().doubled > doubled {

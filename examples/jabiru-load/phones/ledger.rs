@@ -32,6 +32,8 @@ pub struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Live,
+    /// Live, as a carbon copy.
+    Carbon,
     /// From an archive, offline storage or the history of a room. The same message may also come live,
     /// before or afterwards.
     CatchingUp,
@@ -42,6 +44,7 @@ pub enum Way {
 struct Arrivals {
     any: u32,
     live: u32,
+    carbon: u32,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +55,9 @@ pub struct Ledger {
     /// The number of deliveries that have not happened yet.
     pub missing: u64,
     pub doubled: u64,
+    /// Texts that a device gets after their carbon copies. These do not count as doubled: the server sends
+    /// them on purpose if the addressed session ends before the device has acknowledged the carbon copy.
+    pub texts_after_carbon: u64,
     pub overtaken: u64,
 }
 
@@ -85,16 +91,29 @@ impl Ledger {
         let number: usize = id.strip_prefix(ID_PREFIX)?.parse().ok()?;
         let (entry, arrivals) = self.entries.get_mut(number)?;
         let bit = 1_u32 << entry.readers().position(|reader| reader == device)?;
-        if way == Way::Live {
-            self.doubled += u64::from(arrivals.live & bit != 0);
-            arrivals.live |= bit;
+        let has_original = arrivals.live & bit != 0;
+        let has_carbon = arrivals.carbon & bit != 0;
+        match way {
+            Way::Live => {
+                if entry.due.is_some() && has_carbon && !has_original {
+                    self.texts_after_carbon += 1;
+                } else {
+                    self.doubled += u64::from(has_original || has_carbon);
+                }
+                arrivals.live |= bit;
+            }
+            Way::Carbon => {
+                self.doubled += u64::from(has_original || has_carbon);
+                arrivals.carbon |= bit;
+            }
+            Way::CatchingUp => {}
         }
         if arrivals.any & bit != 0 {
             return None;
         }
         arrivals.any |= bit;
         self.missing -= 1;
-        if way == Way::Live {
+        if way != Way::CatchingUp {
             let latest = self.latest.entry((device, entry.sender, entry.recipient)).or_default();
             self.overtaken += u64::from(number < *latest);
             *latest = number.max(*latest);
@@ -127,5 +146,23 @@ mod tests {
             assert_eq!(ledger.note_arrival(id, device, way).is_some(), is_new, "{id} {device}");
         }
         assert_eq!((ledger.missing, ledger.doubled, ledger.overtaken), (1, 1, 1));
+    }
+
+    #[test]
+    fn only_a_text_may_follow_its_carbon_copy() {
+        let text = Some(Instant::now());
+        for (due, ways, expected) in [
+            (text, [Way::Carbon, Way::Live], (0, 1)),
+            (text, [Way::Live, Way::Carbon], (1, 0)),
+            (text, [Way::Carbon, Way::Carbon], (1, 0)),
+            (None, [Way::Carbon, Way::Live], (1, 0)),
+        ] {
+            let mut ledger = Ledger::default();
+            let id = ledger.add(Entry { sender: 4, recipient: Recipient::Account(0), due });
+            for way in ways {
+                ledger.note_arrival(&id, 0, way);
+            }
+            assert_eq!((ledger.doubled, ledger.texts_after_carbon), expected, "{ways:?}");
+        }
     }
 }

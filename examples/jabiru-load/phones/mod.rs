@@ -186,6 +186,7 @@ impl Crowd {
         let ledger = self.ledger.borrow();
         report.count("lost", ledger.missing);
         report.count("doubled", ledger.doubled);
+        report.count("texts_after_carbon", ledger.texts_after_carbon);
         report.count("overtaken", ledger.overtaken);
         report.count("bounced", self.counts.borrow().bounced);
     }
