@@ -78,6 +78,8 @@ pub struct Certificates {
 struct LoadedCertificates {
     /// Each file with its certificate, in the configured order.
     files: Vec<(PathBuf, Arc<CertifiedKey>)>,
+    /// The [`end_point_hash`] of each certificate in `files`, in the same order.
+    end_points: Vec<Vec<u8>>,
     /// The certificates that are configured for particular domains. The key is the domain in ASCII
     /// form, as [`dns_name`] returns it.
     by_domain: HashMap<String, Arc<CertifiedKey>>,
@@ -328,7 +330,8 @@ impl Certificates {
         has_extended_secret: bool,
     ) -> Result<ClientTlsInfo, rustls::Error> {
         let sni = connection.server_name().map(str::to_owned);
-        let certified_key = self.loaded().choose(sni.as_deref(), domain);
+        let loaded = self.loaded();
+        let certified_key = loaded.choose(sni.as_deref(), domain);
         let exporter = connection.export_keying_material([0u8; 32], EXPORTER_LABEL, Some(&[]))?;
         let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",
@@ -340,9 +343,7 @@ impl Certificates {
             .and_then(|suite| suite.suite().as_str())
             .unwrap_or("unknown")
             .to_owned();
-        let end_point = certified_key
-            .and_then(|key| key.cert.first().map(|certificate| end_point_hash(certificate)))
-            .unwrap_or_default();
+        let end_point = certified_key.and_then(|key| loaded.end_point(&key)).unwrap_or_default();
         Ok(ClientTlsInfo { exporter, end_point, sni, version, cipher })
     }
 
@@ -382,6 +383,7 @@ impl LoadedCertificates {
     ) -> Result<Self, TlsError> {
         let mut loaded = Self {
             files: Vec::new(),
+            end_points: Vec::new(),
             by_domain: HashMap::new(),
             fallbacks: Vec::new(),
             acme: Vec::new(),
@@ -414,8 +416,18 @@ impl LoadedCertificates {
                 Err(error) => warn!(%error, "cannot read an ordered certificate"),
             }
         }
+        for (_, key) in &loaded.files {
+            let hash = key.cert.first().map(|certificate| end_point_hash(certificate));
+            loaded.end_points.push(hash.unwrap_or_default());
+        }
         loaded.digest = loaded.compute_digest();
         Ok(loaded)
+    }
+
+    /// The [`end_point_hash`] of one of these certificates.
+    fn end_point(&self, key: &Arc<CertifiedKey>) -> Option<Vec<u8>> {
+        let index = self.files.iter().position(|(_, other)| Arc::ptr_eq(other, key))?;
+        self.end_points.get(index).cloned()
     }
 
     fn compute_digest(&self) -> [u8; 32] {
