@@ -59,6 +59,10 @@ pub(super) fn model_admits(
         AccessModel::Whitelist => {
             options.needs_approval && store.subscriber(node, reader)?.is_some()
         }
+        // needs no roster item, and so usually no read
+        AccessModel::Presence if store.address != reader => {
+            store.is_account() && modules.contacts.shows_presence(store.address, reader)?
+        }
         access => {
             store.is_account() && access.admits(&modules.contacts.contact(store.address, reader)?)
         }

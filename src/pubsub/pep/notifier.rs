@@ -225,9 +225,9 @@ impl PepNotifier {
             nodes.extend(old.filter(|old| is_wanted(&old)));
         }
         if reader != account && !nodes.is_empty() {
-            let contact = modules.contacts.contact(account, reader)?;
+            let is_subscriber = modules.contacts.shows_presence(account, reader)?;
             nodes.retain(|(node, options)| {
-                contact.is_subscriber()
+                is_subscriber
                     && or_later(
                         modules,
                         account,
