@@ -50,13 +50,13 @@ static NAMESPACE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DELAY
 /// message, its payload or its carbon copy. Our archive ids consist of a time and the deduplication id. If
 /// the id does not end with `dedup_id`, for example because another server made it, returns `None`.
 fn archive_entry(xml: &[u8], dedup_id: Option<DedupId>) -> Option<(&[u8], SystemTime)> {
+    let forms = [dedup_id?, dedup_id?.carbon()].map(DedupId::bits);
     // `memmem::rfind` would prepare a searcher for each message
     let mut tags = memchr::memrchr_iter(b'<', xml).map(|at| &xml[at..]);
     let tag = tags.find(|tag| tag.starts_with(b"<stanza-id "))?;
     let id = str::from_utf8(written_attribute(tag, b" id='")).ok()?;
     let (micros, own) = id.split_at_checked(16)?;
     let time = system_time(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?));
-    let forms = [dedup_id?, dedup_id?.carbon()].map(DedupId::bits);
     let is_own = forms.contains(&u64::from_str_radix(own, 16).ok()?);
     is_own.then(|| (written_attribute(tag, b" by='"), time))
 }
@@ -119,14 +119,14 @@ pub fn stamped(
     if stampers(open).any(is_of_server) {
         return None;
     }
-    let stamp = utc_millis(sent_at(open, dedup_id, came));
-    let delay = Element::new("delay", DELAY).attr("from", domain).attr("stamp", stamp);
-    let delay = delay.to_bytes(CLIENT);
-    let bytes = match split_carbon_copy(open) {
+    let stamp = utc_millis(entry.map_or(came, |(_, time)| time.min(SystemTime::now())));
+    let element = Element::new("delay", DELAY).attr("from", domain).attr("stamp", stamp);
+    let mut delay = Vec::with_capacity(128);
+    element.write(CLIENT, &mut delay);
+    Some(Bytes::from(match split_carbon_copy(open) {
         Some((inner, end_tags)) => [inner, &delay[..], end_tags, &delay[..], END].concat(),
         None => [open, &delay[..], END].concat(),
-    };
-    Some(bytes.into())
+    }))
 }
 
 /// Stamps a pubsub event that is kept for an absent node, because the event can arrive after later ones. The
