@@ -8,10 +8,10 @@ use jabiru_xmpp::stanza::Stanza;
 pub const PUSH_ID_START: &str = "push-";
 
 /// Returns the value of an attribute, still escaped, from a stanza that this server has written. Empty if the
-/// attribute is missing. `start` is the text before the value, such as ` from='`.
+/// attribute is missing. `start` is the text before the value, such as ` from='`, and must end with `='`.
 pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
     let tag = memchr::memchr(b'>', stanza).and_then(|end| stanza.get(..end)).unwrap_or(stanza);
-    let mut parts = memchr::memchr_iter(b'\'', tag).map(|quote| tag.split_at(quote + 1));
+    let mut parts = memchr::memchr_iter(b'=', tag).filter_map(|at| tag.split_at_checked(at + 2));
     let Some((_, rest)) = parts.find(|(before, _)| before.ends_with(start)) else { return &[] };
     memchr::memchr(b'\'', rest).and_then(|end| rest.get(..end)).unwrap_or(rest)
 }
