@@ -7,7 +7,7 @@
 //!
 //! The rules are in `reliable_delivery`, and the sending side is in `outbound`.
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,8 +23,8 @@ use crate::support::moment::Moment;
 /// frame holds this many numbers of seven bytes, which last for 17 years.
 const UNPROCESSED_MAX: usize = 280_000;
 
-/// Most entries that are allocated in advance for that list. Unmeasured default.
-const RESERVED_MAX: usize = 1_024;
+/// Room for more envelopes than this is freed when a backlog has gone. Unmeasured default.
+const CAPACITY_KEPT: usize = 8_192;
 
 /// Pause after an acknowledgement for each full thousand of envelopes that it lists. It bounds the
 /// work for long lists. This is an unmeasured default.
@@ -60,8 +60,10 @@ pub(crate) struct InboundEnvelopes {
     /// Number of the last envelope received in order. Each envelope up to this number was either
     /// passed to upper modules, or was withdrawn by the peer and will never arrive.
     received: u64,
-    /// Numbers of the envelopes that upper modules have received and not processed yet.
-    unprocessed: BTreeSet<u64>,
+    /// Numbers of the envelopes that were passed to upper modules, ascending, each with whether it
+    /// is processed. The next acknowledgement removes the processed ones. It may list thousands of
+    /// the others, which is slow from a tree.
+    accepted: VecDeque<(u64, bool)>,
     /// Greatest number of a processed envelope.
     processed_max: u64,
     /// Whether an envelope was refused since the last acknowledgement.
@@ -121,14 +123,16 @@ impl InboundEnvelopes {
             return None;
         }
         self.received = next;
-        self.unprocessed.insert(next);
+        self.accepted.push_back((next, false));
         self.ack_by(now.after(ACK_DELAY));
         Some(envelope.body)
     }
 
     /// Records that upper modules have processed an envelope.
     pub(super) fn mark_processed(&mut self, now: Moment, number: u64) {
-        if self.unprocessed.remove(&number) {
+        if let Ok(at) = self.accepted.binary_search_by_key(&number, |entry| entry.0)
+            && !std::mem::replace(&mut self.accepted[at].1, true)
+        {
             self.processed_max = self.processed_max.max(number);
             self.plan_ack(now);
         }
@@ -195,22 +199,33 @@ impl InboundEnvelopes {
         // Envelopes after the last processed one need not be listed: the peer keeps them anyway.
         // Those before it are listed each time, so it does not matter if an acknowledgement is
         // lost.
-        let mut unprocessed: Vec<u64> = Vec::new();
-        if self.unprocessed.first().is_some_and(|first| *first < self.processed_max) {
-            unprocessed.reserve(self.unprocessed.len().min(RESERVED_MAX));
-            unprocessed.extend(self.unprocessed.range(..self.processed_max).take(UNPROCESSED_MAX));
-        }
+        let mut unprocessed = self.remove_processed();
+        unprocessed.truncate(UNPROCESSED_MAX);
         let thousands = u32::try_from(unprocessed.len() / 1_000).unwrap_or(u32::MAX);
         self.paused_until = now.after(PAUSE_PER_THOUSAND * thousands);
         let known_until = match unprocessed.last() {
             Some(last) if unprocessed.len() == UNPROCESSED_MAX => *last,
-            _ => {
-                let next = self.unprocessed.range(self.processed_max..).next();
-                next.map_or(self.received, |next| next - 1)
-            }
+            _ => self.accepted.get(unprocessed.len()).map_or(self.received, |next| next.0 - 1),
         };
         let missed = std::mem::take(&mut self.missed);
         Some(EnvelopeAck { received: self.received, known_until, unprocessed, missed })
+    }
+
+    /// Forgets the processed envelopes. Returns the numbers of the others before `processed_max`.
+    fn remove_processed(&mut self) -> Vec<u64> {
+        while self.accepted.front().is_some_and(|entry| entry.1) {
+            self.accepted.pop_front();
+        }
+        let count = self.accepted.partition_point(|entry| entry.0 <= self.processed_max);
+        let mut others = Vec::with_capacity(count);
+        others.extend(self.accepted.drain(..count).filter(|entry| !entry.1).map(|entry| entry.0));
+        for number in others.iter().rev() {
+            self.accepted.push_front((*number, false));
+        }
+        if self.accepted.len() < CAPACITY_KEPT / 2 {
+            self.accepted.shrink_to(CAPACITY_KEPT);
+        }
+        others
     }
 }
 
@@ -251,6 +266,20 @@ mod tests {
             inbound.mark_processed(at(300), number);
         }
         assert_eq!(inbound.take_ack(at(300), false), ack(9, 9, &[]));
+    }
+
+    #[test]
+    fn envelope_counts_as_processed_only_once() {
+        let mut inbound = InboundEnvelopes::default();
+        assert!((1..=5).all(|number| receive(&mut inbound, 100, number)));
+        for number in [4, 2, 4] {
+            inbound.mark_processed(at(100), number);
+        }
+        assert_eq!(inbound.take_ack(at(100), false), ack(5, 4, &[1, 3]));
+        inbound.mark_processed(at(200), 2);
+        assert_eq!(inbound.take_ack(at(200), false), None);
+        inbound.mark_processed(at(200), 3);
+        assert_eq!(inbound.take_ack(at(200), false), ack(5, 4, &[1]));
     }
 
     #[test]
