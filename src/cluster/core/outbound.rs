@@ -26,6 +26,9 @@ const WINDOW: u64 = 8_192;
 /// Unmeasured default.
 const RESERVED_MAX: usize = 128;
 
+/// Room for more listed envelopes than this is freed when a backlog has gone. Unmeasured default.
+const CAPACITY_KEPT: usize = 8_192;
+
 /// Queue of the envelopes that a peer has not yet acknowledged as processed. It also records which
 /// of them were sent and received. A restarted peer gets a new queue.
 #[derive(Debug)]
@@ -34,6 +37,11 @@ pub(crate) struct OutboundEnvelopes {
     next: u64,
     /// All envelopes that the peer has not acknowledged as processed, by number.
     envelopes: BTreeMap<u64, QueuedEnvelope>,
+    /// The greatest [`EnvelopeAck::known_until`] so far.
+    known_until: u64,
+    /// The keys of `envelopes` up to `known_until`, ascending. Each acknowledgement is compared
+    /// with them. There may be thousands, which are slow to read from the tree.
+    listed: Vec<u64>,
     /// Total size of the payloads in `envelopes`, in bytes.
     bytes: usize,
     /// The peer is known to have received all envelopes up to this number.
@@ -90,6 +98,8 @@ impl OutboundEnvelopes {
         OutboundEnvelopes {
             next: last.saturating_add(1),
             envelopes: BTreeMap::new(),
+            known_until: last,
+            listed: Vec::new(),
             bytes: 0,
             received: last,
             written: last,
@@ -273,6 +283,7 @@ impl OutboundEnvelopes {
         self.written = last;
         self.probed_at = None;
         self.bytes = 0;
+        self.listed = Vec::new();
         let envelopes = std::mem::take(&mut self.envelopes).into_iter();
         // an empty envelope is the placeholder of one that was returned earlier
         let envelopes = envelopes.filter(|(_, envelope)| !envelope.is_void());
@@ -293,15 +304,41 @@ impl OutboundEnvelopes {
     }
 
     fn take_processed(&mut self, ack: &EnvelopeAck, processed: &mut Vec<(Bytes, EnvelopeToken)>) {
-        let is_processed =
-            |number: &u64, _: &mut QueuedEnvelope| ack.unprocessed.binary_search(number).is_err();
+        // must be called with ascending numbers
+        let mut unprocessed = ack.unprocessed.iter().copied().peekable();
+        let mut is_processed = |number: u64| {
+            while unprocessed.next_if(|other| *other < number).is_some() {}
+            number <= ack.known_until && unprocessed.peek() != Some(&number)
+        };
         let expected = self.envelopes.len().saturating_sub(ack.unprocessed.len()).min(RESERVED_MAX);
-        for (_, envelope) in self.envelopes.extract_if(..=ack.known_until, is_processed) {
+        let mut take = |envelope: QueuedEnvelope| {
             if processed.is_empty() {
                 processed.reserve(expected);
             }
             self.bytes -= envelope.body.len();
             processed.push((envelope.body, envelope.token));
+        };
+        for number in self.listed.extract_if(.., |number| is_processed(*number)) {
+            if let Some(envelope) = self.envelopes.remove(&number) {
+                take(envelope);
+            }
+        }
+        if ack.known_until > self.known_until {
+            let is_ended = |number: &u64, _: &mut QueuedEnvelope| {
+                if is_processed(*number) {
+                    return true;
+                }
+                self.listed.push(*number);
+                false
+            };
+            let first = self.known_until + 1;
+            for (_, envelope) in self.envelopes.extract_if(first..=ack.known_until, is_ended) {
+                take(envelope);
+            }
+            self.known_until = ack.known_until;
+        }
+        if self.listed.len() < CAPACITY_KEPT / 2 {
+            self.listed.shrink_to(CAPACITY_KEPT);
         }
     }
 
@@ -309,5 +346,35 @@ impl OutboundEnvelopes {
     /// returns the number that the next queued envelope will get.
     fn base(&self) -> u64 {
         self.envelopes.first_key_value().map_or(self.next, |(number, _)| *number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Acknowledges, and returns the payloads of the envelopes that leave the queue.
+    fn ended(outbound: &mut OutboundEnvelopes, known_until: u64, unprocessed: &[u64]) -> Vec<u8> {
+        let unprocessed = unprocessed.to_vec();
+        let ack = EnvelopeAck { received: 6, known_until, unprocessed, missed: false };
+        let mut processed = Vec::new();
+        outbound.take_processed(&ack, &mut processed);
+        processed.iter().map(|(body, _)| body[0]).collect()
+    }
+
+    #[test]
+    fn listed_envelopes_stay_until_an_acknowledgement_covers_and_omits_them() {
+        let mut outbound = OutboundEnvelopes::new(Moment::from_micros(0));
+        let limits = EnvelopeQueueLimits { bytes_max: 6, count_max: 6 };
+        for number in 1..=6_u8 {
+            let body = Bytes::from(vec![number]);
+            let envelope = QueuedEnvelope { body, token: EnvelopeToken::default() };
+            outbound.push(envelope, limits).expect("there is room");
+        }
+        assert_eq!(ended(&mut outbound, 4, &[1, 3]), [2, 4]);
+        assert!(ended(&mut outbound, 2, &[1]).is_empty(), "an older one arrives late");
+        assert_eq!(ended(&mut outbound, 6, &[3, 5]), [1, 6]);
+        assert_eq!(ended(&mut outbound, 6, &[]), [3, 5]);
+        assert_eq!(outbound.bytes, 0);
     }
 }
