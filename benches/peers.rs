@@ -155,7 +155,7 @@ impl Setup {
             .nth(2)
             .expect("the target directory")
             .join("examples/jabiru-load");
-        assert!(load.exists(), "build it first: cargo build --release --example jabiru-load");
+        assert!(load.exists(), "it is missing; `scripts/bench peers` builds it");
         let folder = tempfile::tempdir().expect("a folder");
         let has_archives = match std::env::var("JABIRU_ARCHIVES").as_deref() {
             Ok("off") => false,
