@@ -97,7 +97,7 @@ impl Search<'_> {
         while self.passes(next, STEP_SECONDS) {
             good = next;
             // a load far above the capacity would leave a backlog for the next run
-            let has_room = self.last().figure("percent_of_a_core") < 40.0;
+            let has_room = self.last().figure("percent_of_a_core") < 50.0;
             next = if has_room { 2 * good } else { (7 * good).div_ceil(5) };
         }
         let mut bad = next;
@@ -114,20 +114,23 @@ impl Search<'_> {
 
     /// Lowers the speed until a long run counts. That run is then the last one.
     fn confirm(&mut self, mut speed: usize) -> bool {
+        let mut device_seconds = CONFIRMING_DEVICE_SECONDS;
         while speed > 0 {
-            let mut seconds = CONFIRMING_DEVICE_SECONDS / (speed * self.sessions);
+            let mut seconds = device_seconds / (speed * self.sessions);
             let before = self.service.rewritten_journals();
             if before.is_empty() {
                 seconds = seconds.min(CONFIRMING_SECONDS_MAX);
             }
-            if self.passes(speed, seconds.max(2 * STEP_SECONDS)) {
-                let after = self.service.rewritten_journals();
-                let has_each_node_rewritten =
-                    before.iter().zip(&after).all(|(before, after)| !after.is_subset(before));
-                assert!(has_each_node_rewritten, "a node has rewritten no journal in this run");
+            if !self.passes(speed, seconds.max(2 * STEP_SECONDS)) {
+                speed -= (speed / 11).max(1);
+                continue;
+            }
+            let after = self.service.rewritten_journals();
+            if before.iter().zip(&after).all(|(before, after)| !after.is_subset(before)) {
                 return true;
             }
-            speed -= (speed / 11).max(1);
+            assert!(device_seconds == CONFIRMING_DEVICE_SECONDS, "a node rewrites no journal");
+            device_seconds *= 2;
         }
         false
     }
@@ -177,16 +180,24 @@ impl Search<'_> {
             return table.note(format!("{name}: carries no load, not even the lowest"));
         }
         table.add("capacity, traffic of so many devices", name, &self.load(last).into());
-        for (row, key) in [
-            ("percent of a core", "percent_of_a_core"),
-            ("delivery, p50 ms", "p50_milliseconds"),
-            ("delivery, p99 ms", "p99_milliseconds"),
-            ("texts in chats", "chat_messages"),
-            ("deliveries missing", "lost"),
-            ("deliveries twice", "doubled"),
-            ("deliveries out of order", "overtaken"),
-        ] {
-            table.add(&format!("at capacity, {row}"), name, &last.results[key]);
+        let light_load = format!("at {} devices", self.load(&self.runs[0]));
+        for (place, run) in [("at capacity", last), (&light_load, &self.runs[0])] {
+            for (row, key) in [
+                ("percent of a core", "percent_of_a_core"),
+                ("percent of that in the kernel", "kernel_percent"),
+                ("memory, MiB", "mebibytes"),
+                ("delivery, p50 ms", "p50_milliseconds"),
+                ("delivery, p99 ms", "p99_milliseconds"),
+                ("texts in chats", "chat_messages"),
+                ("deliveries missing", "lost"),
+                ("deliveries twice", "doubled"),
+                ("texts after their carbon copy", "texts_after_carbon"),
+                ("deliveries out of order", "overtaken"),
+            ] {
+                if !run.results.is_null() {
+                    table.add(&format!("{place}, {row}"), name, &run.results[key]);
+                }
+            }
         }
     }
 

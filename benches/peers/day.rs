@@ -61,18 +61,19 @@ pub fn for_each_service(
     let dump = theirs.dump(setup);
     theirs.settle();
     let mut import_and_measure = |ours: Ours| {
-        let node = &ours.nodes.list[0];
-        let mut import = Command::new(&node.placement.program);
-        import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(&dump);
-        assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
-        measure(&ours);
+        let count = ours.nodes.list.len();
+        measure(&ours.start_importing(count, |node| {
+            let mut import = Command::new(&node.placement.program);
+            import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(&dump);
+            assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
+        }));
     };
-    import_and_measure(Ours::start_with(setup.placements(NODES), ARCHIVES));
-    if let Some(before) = Ours::start_before(setup.placements(NODES), ARCHIVES) {
+    import_and_measure(Ours::prepare(setup.placements(NODES), ARCHIVES));
+    if let Some(before) = Ours::prepare_before(setup.placements(NODES), ARCHIVES) {
         import_and_measure(before);
     }
     if std::env::var_os("JABIRU_SINGLE_NODE").is_some() {
-        let mut single = Ours::start_with(setup.placements(1), ARCHIVES);
+        let mut single = Ours::prepare(setup.placements(1), ARCHIVES);
         single.name = "one node of Jabiru";
         import_and_measure(single);
     }

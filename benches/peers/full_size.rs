@@ -25,7 +25,7 @@ use crate::capacity::P99_MILLIS_MAX;
 use crate::day::DEVICES;
 use crate::generator::{Generator, highest, sum};
 use crate::machine::{mebibytes_together, usage};
-use crate::ours::{ARCHIVES, Ours};
+use crate::ours::{ARCHIVES, Ours, wait_until};
 use crate::rings::{PASSWORD, Rings};
 use crate::server::Service;
 use crate::support::crowds::size;
@@ -46,16 +46,10 @@ const OCCUPANTS: usize = 20;
 const SECONDS: usize = 30;
 
 /// Percent of the day's traffic.
-const STEPS: [usize; 5] = [10, 25, 50, 75, 100];
+const STEPS: [usize; 6] = [5, 10, 25, 50, 75, 100];
 
 /// Number of clients of each load generator that log in, or come back from the killed node, at a time.
-const AT_ONCE: usize = 16;
-
-/// Time limit for nodes that fetch their data.
-const SYNC_TIME_MAX: Duration = Duration::from_secs(900);
-
-/// How often a node is asked for its state. A status takes work at all nodes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const AT_ONCE: usize = 32;
 
 /// The cluster with its clients.
 struct Site<'a> {
@@ -96,22 +90,6 @@ fn sessions_of_a_node() -> usize {
     size("JABIRU_SESSIONS", SESSIONS).min(room) / OCCUPANTS * OCCUPANTS
 }
 
-/// Starts nine nodes of ten, with all accounts. The first node imports them alone, and the others fetch them
-/// in bulk, which is faster than a change on nine nodes for each row.
-fn start_cluster(setup: &Setup, rings: Rings) -> Ours {
-    let mut ours = Ours::prepare(setup.placements(NODES + 1), ARCHIVES);
-    ours.nodes.list[0].start();
-    assert!(wait_until(|| has_all_data(&ours, 0)), "the first node does not serve");
-    rings.import(&ours.nodes.list[0]);
-    for node in &mut ours.nodes.list[1..NODES] {
-        node.spawn();
-    }
-    for at in 0..NODES {
-        assert!(wait_until(|| has_all_data(&ours, at)), "the nodes do not get the accounts");
-    }
-    ours
-}
-
 fn start_generator(setup: &Setup, ours: &Ours, rings: Rings, ring: usize) -> Generator {
     let mut load = setup.load_command("phones", ours, true);
     load.args(["--sources", SOURCES, "--password", PASSWORD]);
@@ -129,28 +107,6 @@ fn start_generator(setup: &Setup, ours: &Ours, rings: Rings, ring: usize) -> Gen
     Generator::start(&mut load)
 }
 
-/// Whether the node `at` says that all running nodes serve, and that none lacks data. Its verdict is of no use
-/// here, because it has an alarm for a node that uses most of its files.
-fn has_all_data(ours: &Ours, at: usize) -> bool {
-    let Some(status) = ours.nodes.list[at].status() else { return false };
-    let is_empty = |key: &str| status[key].as_array().is_some_and(Vec::is_empty);
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    let serving = nodes.filter(|node| node["state"] == "serving").count();
-    serving == ours.pids().len() && is_empty("copies") && is_empty("missing")
-}
-
-/// Returns `false` if the state is not reached within [`SYNC_TIME_MAX`].
-fn wait_until(is_reached: impl Fn() -> bool) -> bool {
-    let begin = Instant::now();
-    while !is_reached() {
-        if begin.elapsed() > SYNC_TIME_MAX {
-            return false;
-        }
-        sleep(LOOK_INTERVAL);
-    }
-    true
-}
-
 impl<'a> Site<'a> {
     /// Starts the cluster, and logs all clients in.
     fn start(setup: &Setup, table: &'a mut Table) -> Self {
@@ -164,7 +120,8 @@ impl<'a> Site<'a> {
         let begin = Instant::now();
         let mut site = Site {
             generators: Vec::new(),
-            ours: start_cluster(setup, rings),
+            ours: Ours::prepare(setup.placements(NODES + 1), ARCHIVES)
+                .start_importing(NODES, |node| rings.import(node)),
             sessions: NODES * accounts * DEVICES,
             period: Duration::from_secs(size("JABIRU_SECONDS", SECONDS) as u64),
             table,
@@ -269,7 +226,7 @@ impl<'a> Site<'a> {
                 begin.elapsed().as_secs_f64(),
             );
             site.ask(&format!("servers {}", at + 1));
-            if wait_until(|| has_all_data(&site.ours, at)) {
+            if wait_until(|| site.ours.has_all_data(at)) {
                 let seconds = begin.elapsed().as_secs_f64();
                 site.add(&format!("{name}, has all data after, seconds"), seconds);
             } else {
@@ -289,6 +246,7 @@ impl<'a> Site<'a> {
             ("texts in rooms", "room_messages"),
             ("deliveries missing", "lost"),
             ("deliveries twice", "doubled"),
+            ("texts after their carbon copy", "texts_after_carbon"),
             ("deliveries out of order", "overtaken"),
             ("messages returned with an error", "bounced"),
             ("connections that failed at a running node", "failed_connections"),

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use crate::server::Service;
 use crate::support::{self, Nodes, Placement};
@@ -26,6 +28,24 @@ const ACCOUNT_RATES: &str = "[c2s.per_account]\nbytes_per_second_max = \"1000GiB
 /// Turns message archives on, with their defaults.
 pub const ARCHIVES: &str = "[archive]\nenabled = true\n";
 
+/// Time limit for nodes that fetch their data.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(900);
+
+/// How often a node is asked for its state. A status takes work at all nodes.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns `false` if the state is not reached within [`SYNC_TIME_MAX`].
+pub fn wait_until(is_reached: impl Fn() -> bool) -> bool {
+    let begin = Instant::now();
+    while !is_reached() {
+        if begin.elapsed() > SYNC_TIME_MAX {
+            return false;
+        }
+        sleep(LOOK_INTERVAL);
+    }
+    true
+}
+
 impl Ours {
     pub fn start(placements: Vec<Placement>) -> Ours {
         Ours::start_with(placements, "")
@@ -46,7 +66,12 @@ impl Ours {
 
     /// Like [`Self::start_with`], with the build that `JABIRU_BEFORE` names. Returns `None` if this
     /// variable is not set.
-    pub fn start_before(mut placements: Vec<Placement>, extra: &str) -> Option<Ours> {
+    pub fn start_before(placements: Vec<Placement>, extra: &str) -> Option<Ours> {
+        Ours::prepare_before(placements, extra).map(Ours::started)
+    }
+
+    /// Like [`Self::start_before`], but no node runs yet.
+    pub fn prepare_before(mut placements: Vec<Placement>, extra: &str) -> Option<Ours> {
         let program = std::env::var("JABIRU_BEFORE").ok()?;
         placements.iter_mut().for_each(|placement| placement.program.clone_from(&program));
         let probe = ["check", "--set", "c2s.per_account.stanzas_per_second_max=1"];
@@ -54,7 +79,7 @@ impl Ours {
         let has_rates = !String::from_utf8_lossy(&output.stderr).contains("unknown field");
         let rates = if has_rates { ACCOUNT_RATES } else { "" };
         let config = format!("{LOAD_CONFIG}{rates}{extra}");
-        Some(Ours::prepare_named("Jabiru before", placements, &config).started())
+        Some(Ours::prepare_named("Jabiru before", placements, &config))
     }
 
     fn prepare_named(name: &'static str, placements: Vec<Placement>, config: &str) -> Ours {
@@ -67,6 +92,29 @@ impl Ours {
             node.configure("[c2s]", "[c2s]\nrequire_tls = false");
         }
         Ours { nodes, name }
+    }
+
+    /// Starts the first `count` nodes, with the accounts of `import`. The first node imports them alone, and
+    /// the others copy them in turn, which is faster than a change on all nodes for each row.
+    pub fn start_importing(mut self, count: usize, import: impl Fn(&support::Node)) -> Ours {
+        for at in 0..count {
+            self.nodes.list[at].spawn();
+            assert!(wait_until(|| self.has_all_data(at)), "node {at} does not get the accounts");
+            if at == 0 {
+                import(&self.nodes.list[0]);
+            }
+        }
+        self
+    }
+
+    /// Whether the node `at` says that all running nodes serve, and that none lacks data. Its verdict is of no
+    /// use for that, because it has an alarm for a node that uses most of its files.
+    pub fn has_all_data(&self, at: usize) -> bool {
+        let Some(status) = self.nodes.list[at].status() else { return false };
+        let is_empty = |key: &str| status[key].as_array().is_some_and(Vec::is_empty);
+        let nodes = status["nodes"].as_array().into_iter().flatten();
+        let serving = nodes.filter(|node| node["state"] == "serving").count();
+        serving == self.pids().len() && is_empty("copies") && is_empty("missing")
     }
 
     fn started(mut self) -> Ours {
