@@ -406,11 +406,7 @@ impl Router {
     ///
     /// But an original with content keeps its own id, unless the client is known to have acknowledged the
     /// carbon copy. If the session ends, a queued carbon copy is lost, but an original goes to the mailbox.
-    pub(super) fn id_in_session(
-        session: &BoundSession,
-        message: &[u8],
-        dedup_id: DedupId,
-    ) -> DedupId {
+    fn id_in_session(session: &BoundSession, message: &[u8], dedup_id: DedupId) -> DedupId {
         let account = session.jid.as_jid().bare_str();
         let is_carbon_copy = || written_attribute(message, b" from='") == account.as_bytes();
         let may_drop = |known: &DedupId| {

@@ -49,7 +49,7 @@ use crate::extension::Modules;
 use crate::offline::with_delay;
 use crate::pair_order::WAIT_TIME_MAX;
 use crate::route_choices::RouteChoices;
-use crate::{Router, RouterRef, session_ref};
+use crate::{RouterRef, session_ref};
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this time, the
 /// client's messages are only in its queue, so a client that merely switches networks causes no writes and no
@@ -519,11 +519,6 @@ impl Resumption {
             token = self.router.offline.token_of_uncertain(session, &stanza, dedup_id, token);
         } else {
             token = token.with_dedup_id(dedup_id);
-        }
-        // During a handover, no session knows all messages of the stream. So a message and its carbon copy may
-        // first meet here. But no stanza ahead of a fork's marker may be dropped.
-        if !session.stream.lacks_marker() {
-            dedup_id = dedup_id.map(|id| Router::id_in_session(session, &stanza, id));
         }
         let written = session.write_inherited(OutboxItem::new(stanza, token), dedup_id);
         session.forward_when_mirrored(sender);

@@ -999,32 +999,6 @@ fn messages_that_a_lost_node_has_held_back_precede_those_on_their_way_to_it() {
     assert_eq!(message_numbers(&phone.received), [1, 2, 3]);
 }
 
-/// The carbon copy of a receipt waits in the phone's second session. The desk logs out without acknowledging
-/// the original, which so reaches the phone's third session first.
-#[test]
-fn original_that_overtakes_its_carbon_copy_in_a_handover_comes_alone() {
-    simulated!();
-    let (_hosts, nodes, [home, own, other]) = start(ROMEO, "handover:slow:4");
-    let mut juliet = juliet(&nodes, home);
-    let mut desk = ResumableClient::online(&nodes, other, "desk");
-    let mut phone = ResumableClient::online(&nodes, own, "phone");
-    phone.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
-    phone.read_until("id='c'");
-    resume(&mut phone, &nodes, home);
-    juliet.send(
-        b"<message to='romeo@localhost/desk' type='chat' id='r'>\
-          <received xmlns='urn:xmpp:receipts' id='of-romeo'/></message>\
-          <message to='romeo@localhost/desk' type='chat' id='m1'><body>word 1.</body>\
-          <no-copy xmlns='urn:xmpp:hints'/></message>",
-    );
-    desk.read_until("word 1.");
-    resume(&mut phone, &nodes, other);
-    desk.raw.send(b"</stream:stream>");
-    desk.raw.read_until_closed();
-    phone.read_until("word 1.");
-    assert_eq!(phone.received.matches("of-romeo").count(), 1, "{}", phone.received);
-}
-
 /// The room's node learns late of the third session. The second one keeps what it still gets, because it
 /// waits for the rest of the first.
 #[test]
