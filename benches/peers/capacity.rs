@@ -97,8 +97,11 @@ impl Search<'_> {
         while self.passes(next, STEP_SECONDS) {
             good = next;
             // a load far above the capacity would leave a backlog for the next run
-            let has_room = self.last().figure("percent_of_a_core") < 50.0;
-            next = if has_room { 2 * good } else { (7 * good).div_ceil(5) };
+            next = match self.last().figure("percent_of_a_core") {
+                ..25.0 => 4 * good,
+                25.0..50.0 => 2 * good,
+                _ => (7 * good).div_ceil(5),
+            };
         }
         let mut bad = next;
         while bad - good > (good / 10).max(1) {
