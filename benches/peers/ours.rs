@@ -111,7 +111,8 @@ impl Ours {
     /// use for that, because it has an alarm for a node that uses most of its files.
     pub fn has_all_data(&self, at: usize) -> bool {
         let Some(status) = self.nodes.list[at].status() else { return false };
-        let is_empty = |key: &str| status[key].as_array().is_some_and(Vec::is_empty);
+        // the status of 0.3.0 has no list `missing`
+        let is_empty = |key: &str| status[key].as_array().is_none_or(Vec::is_empty);
         let nodes = status["nodes"].as_array().into_iter().flatten();
         let serving = nodes.filter(|node| node["state"] == "serving").count();
         serving == self.pids().len() && is_empty("copies") && is_empty("missing")
