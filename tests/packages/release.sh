@@ -80,7 +80,9 @@ check_samples() {
         # `exec`, because the tests send signals to the process that they have started
         printf '#!/usr/bin/env bash\nexec %s %q "$@"\n' "$(emulator "$architecture")" "$(program "$architecture")" > "$starter"
         chmod +x "$starter"
-        JABIRU_PROGRAM=$starter cargo test --locked --test cluster released_data:: -- --test-threads 1
+        # that test brings a regular job forward by JABIRU_FAULT, which only a debug build reads
+        JABIRU_PROGRAM=$starter cargo test --locked --test cluster released_data:: -- --test-threads 1 \
+            --skip waiting_messages_of_all_releases_move_into_mailboxes
     done
 }
 
