@@ -51,6 +51,16 @@ class Project:
         self.running = {}
         self.created = []
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, failure, *_):
+        if failure:
+            for container in self.created:
+                container.print_log()
+        for container in self.running.values():
+            container.remove()
+
     def create(self, name):
         service = self.services[name]
         assert set(service) <= APPLIED_KEYS | IGNORED_KEYS, set(service) - APPLIED_KEYS - IGNORED_KEYS
@@ -132,16 +142,8 @@ class Compose(unittest.TestCase):
         self.assertEqual([name for name in services if "ports" in services[name]], ["balancer"])
 
     def test_chat_goes_on_through_a_rollout_and_scaling(self):
-        project = Project()
-        try:
+        with Project() as project:
             self.roll_and_scale(project)
-        except BaseException:
-            for container in project.created:
-                container.print_log()
-            raise
-        finally:
-            for container in project.running.values():
-                container.remove()
 
     def roll_and_scale(self, project):
         nodes = [f"node{number}" for number in range(1, 6)]

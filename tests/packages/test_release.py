@@ -165,16 +165,8 @@ class Cluster(unittest.TestCase):
     def test_node_of_another_architecture_joins_and_serves_clients(self):
         other = next((name for name in ARCHITECTURES if name != NATIVE), NATIVE)
         images = {name: image(NATIVE) for name in ("setup", "node1", "node2")}
-        project = test_compose.Project(images | {"node3": image(other)})
-        try:
+        with test_compose.Project(images | {"node3": image(other)}) as project:
             self.join_and_serve(project)
-        except BaseException:
-            for container in project.created:
-                container.print_log()
-            raise
-        finally:
-            for container in project.running.values():
-                container.remove()
 
     def join_and_serve(self, project):
         nodes = ["node1", "node2", "node3"]
