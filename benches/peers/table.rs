@@ -72,7 +72,7 @@ impl Table {
     /// Checks that no message was lost, returned as an error, duplicated or out of order. If any
     /// was, this is printed below the table.
     pub fn check_delivery(&mut self, service: &str, results: &Value) {
-        for what in ["lost", "bounced", "doubled", "overtaken"] {
+        for what in ["lost", "bounced", "doubled", "texts_after_carbon", "overtaken"] {
             if results[what].as_u64().is_some_and(|count| count > 0) {
                 self.faults.push(format!("{service}: {} {what}", results[what]));
             }
