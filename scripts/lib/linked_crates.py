@@ -13,6 +13,7 @@ class Crate:
     name: str
     version: str
     description: str | None
+    authors: list[str]
     license: str | None
     repository: str | None
     folder: Path
@@ -34,6 +35,7 @@ def linked_crates(target: str) -> list[Crate]:
             name=package["name"],
             version=package["version"],
             description=package["description"],
+            authors=package["authors"],
             license=package["license"],
             repository=package["repository"],
             folder=Path(package["manifest_path"]).parent,
