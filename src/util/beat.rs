@@ -12,6 +12,9 @@ use crate::supervision::spawn;
 
 /// The time between two beats. An acknowledgement to a client waits for up to two of them: for the
 /// archive, and for the session's backup node.
+///
+/// In measurements with the load of phones, 20 or 40 ms saved a tenth or a fifth of the CPU time. They
+/// are not used, because they delay each acknowledgement and each call of the API.
 pub const BEAT: Duration = Duration::from_millis(10);
 
 /// How late a task may wake for a beat. Timers of Tokio count milliseconds.

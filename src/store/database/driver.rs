@@ -1,7 +1,8 @@
 //! Connections to PostgreSQL servers. Only this file and `endpoint` know the driver.
 //!
 //! Statements have no names and need no state of a session, so a pooler may give each transaction
-//! another server connection.
+//! another server connection. The server therefore plans each statement anew. Prepared statements
+//! would save that, but pgbouncer 1.18 does not keep them.
 
 use std::error::Error;
 use std::future::poll_fn;

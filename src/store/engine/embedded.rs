@@ -1,5 +1,9 @@
-//! The default store. It is a single file, managed by redb. `benches/README.md` has the
-//! measurements that led to this choice.
+//! The default store. It is a single file, managed by redb.
+//!
+//! redb was chosen because it refuses to open a file that was cut, or damaged after a crash. fjall
+//! 3.1.13, the alternative, opened a damaged journal without an error, and thousands of synced rows
+//! were missing. fjall writes more rows a second, but changes are committed in batches, and fjall's
+//! longest stall of a commit was seven times that of redb 4.6.0.
 
 mod erasure;
 
