@@ -1,4 +1,4 @@
-//! Measures what must not grow with the number of accounts. Figures are in `benches/README.md`.
+//! Measures what must not grow with the number of accounts.
 //!
 //! - `rows-read`: three nodes on PostgreSQL with 1,000 and 1,000,000 accounts. The rows that the
 //!   database reads for an idle hour, a restart and a removal; memory, start and connections.
@@ -6,6 +6,11 @@
 //! - `removal-cpu`: the CPU time of a removal among 2,000 and 20,000 accounts in the embedded store.
 //!
 //! `JABIRU_ACCOUNTS=SMALL,LARGE` sets other sizes, and `JABIRU_IDLE_SECONDS` another idle time.
+//!
+//! Both sizes run at the same time and take turns, so other load on the machine affects both. Each
+//! account has four contacts, OMEMO keys and four archived messages; there are no rooms or files.
+//! PostgreSQL runs with `fsync = off`. SQL copies a few imported accounts under other names, and
+//! their keys compress well, so the database is smaller than a real one.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 

@@ -1,6 +1,5 @@
 //! A cluster of real processes: memory of idle sessions, time until a session is routable on the
-//! other nodes, time until a killed node is gone, and how a node joins. Figures are in
-//! `benches/README.md`.
+//! other nodes, time until a killed node is gone, and how a node joins.
 //!
 //! `cargo bench --bench cluster` runs all of it; `-- memory`, `-- routable`, `-- kill` or
 //! `-- join` one part. It needs 30,000 open files (`ulimit -n`).

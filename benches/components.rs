@@ -4,6 +4,7 @@
 //!
 //! `scripts/bench components` runs all of it; `stanzas`, `known` and `killed` one part.
 //! `JABIRU_STANZAS` sets the number of requests of `killed`.
+//! That part counts only the requests of clients whose nodes stay.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(dead_code, unreachable_pub)]

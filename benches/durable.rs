@@ -1,6 +1,8 @@
 //! Cost of durable rows: changes a second on three nodes, the time for one change and for the disk
-//! syncs alone, and the start of a node with a million accounts. Figures are in
-//! `benches/README.md`.
+//! syncs alone, and the start of a node with a million accounts.
+//!
+//! The three nodes are in one process, each with its own store on the same disk. A change is written
+//! to all three, and counts when two have confirmed it.
 //!
 //! `cargo bench --bench durable` runs all of it; `-- changes`, `-- paced` or `-- open` one part.
 //! The last one writes half a GB.

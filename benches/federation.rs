@@ -1,5 +1,5 @@
 //! Links to other servers: CPU time for each message, time until the first message to a new domain
-//! is answered, and memory of idle links. Figures are in `benches/README.md`.
+//! is answered, and memory of idle links.
 //!
 //! `cargo bench --bench federation` runs all of it; `-- open`, `-- first` or `-- idle` one part.
 //! Two services on loopback are connected with TLS 1.3 and certificates.
@@ -22,7 +22,8 @@ use servers::service::{Plan, Service, start};
 /// Messages over one link, or within one service.
 const MESSAGES: usize = 200_000;
 
-/// Messages in transit at a time.
+/// Messages in transit at a time. They share reads and writes, so the rates cannot be compared with
+/// those of `peers chat`, where each pair has one message in transit.
 const WINDOW: usize = 1_000;
 
 /// Number of domains that get a first message.

@@ -1,4 +1,8 @@
 //! Cost of validating and parsing one chat message, and of parsing addresses.
+//!
+//! To count the instructions of the whole server for a message, without the kernel's, run
+//! `valgrind --tool=callgrind --instr-atstart=no jabiru serve …`, and `callgrind_control -i on` during
+//! `jabiru-load chat --users 20`.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 

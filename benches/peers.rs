@@ -19,7 +19,7 @@
 //! `capacity` raises the load of `phones` until texts are late, and draws `target/bench-capacity.svg`.
 //! With archives, for applications: `api`, `webhooks`, `filter`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
-//! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
+//! printed as a Markdown table, and all figures are written to `target/bench-peers.json`.
 //!
 //! With PostgreSQL and S3: `database-chat`, `database-login`, `database-whole-login`, `database-accounts`,
 //! `database-page`, `database-file`. They all have message archives. `stores` compares the nodes' disks with
@@ -33,6 +33,10 @@
 //! measure with and without them in any case. The archives have the defaults of each server:
 //! Jabiru and Prosody keep 10,000 messages of an account, ejabberd has no such limit. ejabberd
 //! archives in SQLite, Prosody in files. Only Jabiru syncs every message to the disk.
+//!
+//! Several parts print the kernel's share of the servers' CPU time, and those for logins from PostgreSQL
+//! the database's share. Each is a floor: it remains if the server's own code costs nothing, and makes
+//! the same system calls or queries. The two shares overlap.
 
 #![allow(clippy::disallowed_methods, reason = "only the product must use `jabiru_host`")]
 #![allow(dead_code, unreachable_pub)]
@@ -119,7 +123,7 @@ use tempfile::TempDir;
 const CHAT_USERS: usize = 200;
 
 /// Address of the relay, a process that only copies bytes between clients. It shows how much the
-/// load generator can do at most.
+/// load generator can do at most, and how much of a message's cost is the machine's.
 const RELAY: &str = "127.0.0.1:5999";
 
 /// Number of idle sessions, and of sessions on each node in the part `storm`. Fewer are used if a

@@ -1,5 +1,5 @@
 //! Costs that grow with the cluster: the snapshot for a node that joins, the rows of a dead node,
-//! and the traffic between nodes, idle and while users log in. Figures are in `benches/README.md`.
+//! and the traffic between nodes, idle and while users log in.
 //!
 //! `cargo bench --bench scale` runs all of it; `-- snapshot`, `-- dead` or `-- traffic` one part.
 //! The nodes have real sockets for each other and no listeners for clients. The observed one is in

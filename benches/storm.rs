@@ -1,4 +1,4 @@
-//! Many users log in at once, each with twenty contacts. Figures are in `benches/README.md`.
+//! Many users log in at once, each with twenty contacts.
 //!
 //! `cargo bench --bench storm` uses three nodes; `-- 1` one. Clients use SCRAM-SHA-256 with
 //! remembered keys over plain TCP: with TLS, the clients in this process would take as much CPU

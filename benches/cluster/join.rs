@@ -2,6 +2,8 @@
 //! each node, and what the clients of the others notice. `JABIRU_RUNS` is the number of runs, 5 by
 //! default, and `JABIRU_ROWS` the number of rows. `JABIRU_GIVER` and `JABIRU_TAKER` are programs of
 //! other versions, for the first two nodes and for the one that joins.
+//!
+//! All nodes share one disk, so the new node's writes slow the syncs for which the others' changes wait.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};

@@ -1,5 +1,6 @@
 //! Counts the allocations of three nodes for a message, in the measured program itself: `count-allocations`
-//! puts probes on jemalloc. A reallocation counts as one.
+//! puts probes on jemalloc. A reallocation counts as one. The probes slow the nodes, and the counts vary
+//! widely between runs.
 
 use std::fs;
 use std::path::Path;

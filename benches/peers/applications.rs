@@ -29,8 +29,9 @@ const IDLE_TIME: Duration = Duration::from_secs(15);
 
 const SHORT_RUN: [&str; 4] = ["--warm", "1", "--seconds", "4"];
 
-/// Runs the part `api`. ejabberd answers before a message is stored, and archives it for the
-/// recipient alone. Debian's Prosody has no such API.
+/// Runs the part `api`. Each connection posts its next message when it has the answer. Jabiru answers
+/// when both archives have the message on the disk. ejabberd answers before a message is stored, and
+/// archives it for the recipient alone. Debian's Prosody has no such API.
 pub fn api(setup: &Setup, table: &mut Table) {
     let (port, their_port) = (free_port(), free_port());
     let (api, their_api) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{their_port}"));

@@ -25,7 +25,8 @@ const NO_FLOOD_LIMITS: &str = "[muc.flood]\nmessages_per_minute_max = 0\n";
 const UNMIRRORED: &str = "Jabiru without resumption";
 
 /// Runs the part `failover`. Each account has four contacts, so 19 other sessions see the presence
-/// of a session.
+/// of a session. One of three nodes is killed. The part measures the time until its clients are online
+/// again, and counts the stanzas that the other sessions get meanwhile.
 pub fn failover(setup: &Setup, table: &mut Table) {
     let moving = size("JABIRU_SESSIONS", 6_000);
     let all = moving / (DEVICES - 1) * DEVICES;
@@ -67,7 +68,8 @@ pub fn failover(setup: &Setup, table: &mut Table) {
     }
 }
 
-/// Runs the part `mirroring`, on three nodes.
+/// Runs the part `mirroring`, on three nodes. It compares sessions that can be resumed, and so have a
+/// copy, with sessions that cannot: the CPU time of chat, of presence, and of deliveries in a room.
 pub fn mirroring(setup: &Setup, table: &mut Table) {
     let ours = Ours::start_with(setup.placements(3), &format!("{ARCHIVES}{NO_FLOOD_LIMITS}"));
     let count = CHAT_USERS.to_string();

@@ -30,6 +30,7 @@ const CONTACTS: usize = 50;
 const SESSIONS: usize = 200;
 
 /// Runs the part `database-chat`. Jabiru with its embedded store is measured in the same turns.
+/// The load differs from that of the part `default`, so do not compare the figures of the two.
 pub fn chat(setup: &Setup, table: &mut Table) {
     let database = Database::start(setup);
     let (ours, ejabberd) = (database.ours(setup, NODES, ""), database.ejabberd(setup, NODES));
@@ -108,6 +109,7 @@ pub fn login(setup: &Setup, table: &mut Table) {
 }
 
 /// Runs the part `database-whole-login`: the login of `phones`, with roster, PEP, a room and catching up.
+/// In each run, all accounts are offline at first, and each device reads its whole archive.
 pub fn whole_login(setup: &Setup, table: &mut Table) {
     let sessions = size("JABIRU_SESSIONS", SESSIONS);
     let database = Database::start(setup);
@@ -129,6 +131,7 @@ pub fn whole_login(setup: &Setup, table: &mut Table) {
 }
 
 /// Measures the logins of `load` at both services, whose nodes have nothing in their caches.
+/// PostgreSQL keeps its buffers.
 fn measure_cold(
     table: &mut Table,
     row: &str,

@@ -43,7 +43,8 @@ fn fill(service: &WithPostgres<Ours>, sql: &str) {
     assert!(psql.status().expect("psql starts").success(), "{sql}");
 }
 
-/// Runs the part `database-accounts`. All accounts are copies of one, under other names.
+/// Runs the part `database-accounts`: an empty node joins a service. All accounts are copies of one,
+/// under other names.
 pub fn accounts(setup: &Setup, table: &mut Table) {
     let database = Database::start(setup);
     for count in ACCOUNTS {
@@ -100,7 +101,7 @@ fn wait_until_scans_end(nodes: &[Node]) {
 }
 
 /// Runs the part `database-page`. All archives are copies of one, and their messages take turns in
-/// the table, as those of people who chat at the same time do.
+/// the table, as those of people who chat at the same time do. The same page is read again and again.
 pub fn page(setup: &Setup, table: &mut Table) {
     let mut ours = Database::start(setup).ours(setup, NODES, "");
     let read = |ours: &dyn Service, messages: usize| {

@@ -2,6 +2,10 @@
 //! PostgreSQL. They run in turn, and the runs of each are periods of one load. `JABIRU_SESSIONS` is the
 //! number of sessions on each node, and `JABIRU_MINUTES` the duration of all runs together. With `JABIRU_SPEED`,
 //! each session acts so many times as often. `JABIRU_SINGLE_NODE=1` adds one node with the same load.
+//!
+//! The runs are not independent: archives and memory grow from one to the next. Their median can miss the
+//! rewrite of a journal, so also read the CPU time of all runs together. The single node is a floor,
+//! because it has no hops and no copies.
 
 use std::process::Command;
 

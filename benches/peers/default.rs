@@ -1,6 +1,14 @@
 //! Measures the cluster as people run it: three nodes, archives, and clients with stream management.
 //! Beside it run the same without archives, ejabberd without archives and with PostgreSQL, and bare
 //! nodes as the floor.
+//!
+//! The nodes of a server share one core, and the clients chat in pairs. Each run is short and begins with
+//! empty archives, so few journals are rewritten.
+//!
+//! Jabiru acknowledges later than ejabberd, because it waits for the session's backup node and for two
+//! disks. It costs more than the bare nodes because a message passes the home nodes of both accounts,
+//! becomes two records on each of three disks, and is copied with its session. At low rates, most of that
+//! cost is the wake-ups for hops and batches.
 
 use std::cell::Cell;
 use std::process::Command;
@@ -160,7 +168,8 @@ fn compare_at_once(setup: &Setup, table: &mut Table, row: &str, sides: [(&Ours, 
     table.add(row, "Jabiru", &(100.0 * second / first).into());
 }
 
-/// Runs the part `default-nodes`: three nodes and nine, with as many people on each.
+/// Runs the part `default-nodes`: three nodes and nine, with as many people on each. All nodes share
+/// one core, so each of nine has at most a third as many messages for a batch, and four times as many links.
 pub fn nodes(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
         for (nodes, name) in [(NODES, "saturated, 3 nodes"), (3 * NODES, "saturated, 9 nodes")] {

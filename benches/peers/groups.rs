@@ -1,4 +1,11 @@
 //! Measures chat rooms and publish-subscribe: many recipients, and many members. Archives are on.
+//!
+//! `room` fills a room and measures the last entries; `publish` subscribes accounts to a node. Both then
+//! count the deliveries for each second of CPU time, of texts that are sent singly or several at once. Each
+//! client has its own connection, and checks that it gets every text once and in order. A single text
+//! takes one `send` for each recipient, and so does the presence of a client that enters.
+//!
+//! `members` measures the change of one member in a small group and in a large one.
 
 use std::fs;
 

@@ -1,5 +1,8 @@
 //! Measures how the cost of a message depends on the number of sessions and nodes of Jabiru. Also
 //! compares all servers when they share both cores with the load generator.
+//!
+//! With more nodes for the same users, fewer messages share a wake-up and a write. So the larger cluster
+//! is also measured with as many users on each node as the smaller one has.
 
 use crate::server::Service;
 use crate::table::Table;

@@ -1,4 +1,7 @@
 //! Measures what the back end of a messenger uses: the list of conversations, and search.
+//!
+//! The only hit of the search is the oldest message. No index or counter is stored, so the search and the
+//! first request for the list read each record. The row "only reading" is the floor for both.
 
 use crate::Setup;
 use crate::ours::{ARCHIVES, Ours};

@@ -1,5 +1,10 @@
 //! Measures what phones cost that sleep, acknowledge late or resume, beside plain chat. With
 //! `JABIRU_BEFORE`, the two builds take turns.
+//!
+//! "Others' acknowledgements" are those of pairs whose phones always answer at once. A message to a
+//! sleeping phone is archived and copied with its session like any other, and is also written to the
+//! mailbox, which has its own sync. `cargo test --test cluster phone_costs` checks the two counts that
+//! are taken on six nodes.
 
 use serde_json::Value;
 

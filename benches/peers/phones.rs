@@ -1,9 +1,14 @@
-//! The headline: three default nodes with TLS under the load of current clients
+//! Measures three default nodes with TLS under the load of current clients
 //! (`examples/jabiru-load/phones`), beside ejabberd with PostgreSQL.
 //!
 //! `JABIRU_SESSIONS` is the number of devices, and `JABIRU_SECONDS` the duration of the load. The runs are
 //! its periods. Fewer devices act more often, so that the traffic stays the same, unless `JABIRU_SPEED` says
 //! how often. `JABIRU_SINGLE_NODE=1` adds one node with the same load, as the cost without hops and copies.
+//!
+//! The runs are not independent: archives and memory grow from one to the next. Delays and counts are of
+//! the whole load. Memory is the proportional set size of all processes, without the page cache. The
+//! logins that are measured alone at the end have little to catch up. ejabberd sends a login each
+//! contact's list of devices twice, once for each of the contact's sessions.
 
 use serde_json::Value;
 

@@ -1,5 +1,9 @@
 //! Measures which share of a busy node's CPU time goes to each thread and task that exists only
 //! once. The largest share limits how many cores the node can use.
+//! That limit is calculated from the share, and was not measured.
+//!
+//! The shares of tasks are from `jabiru_task_cpu_seconds`. The task `traffic of other nodes` passes
+//! envelopes to other tasks when many wait, so its share falls as the load rises.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -100,7 +100,7 @@ impl Table {
 }
 
 impl fmt::Display for Table {
-    /// Writes a table as in `benches/README.md`, with a column for each service.
+    /// Writes a Markdown table, with a column for each service.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut names: Vec<&str> = Vec::new();
         for (service, _) in self.rows.iter().flat_map(|(_, columns)| columns) {

@@ -1,7 +1,6 @@
 //! Cost of archives on the disk of one node, without the network: how fast records are stored, how
 //! long it takes to read a page, and to open a large log. Each message is two records, one for its
-//! sender and one for its recipient. `scripts/bench archive` runs this; figures are in
-//! `benches/README.md`.
+//! sender and one for its recipient. `scripts/bench archive` runs this.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
