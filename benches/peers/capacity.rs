@@ -45,6 +45,9 @@ const ACCOUNT_SETS: usize = 16;
 /// A run may send so much less than its plan, besides three standard deviations of its random choices.
 const SHORTFALL_MAX: f64 = 0.02;
 
+/// A run may have so many missing or returned messages for each text. They are reported in any case.
+const UNDELIVERED_SHARE_MAX: f64 = 0.01;
+
 /// From this share of its core on, the load generator may have caused a failure itself.
 const GENERATOR_BUSY_SHARE: f64 = 0.9;
 
@@ -56,6 +59,8 @@ enum Failure {
     Slow,
     /// Devices have waited for the server, and so have done less than their plan.
     Incomplete,
+    /// A server that drops messages would keep a short delay.
+    Undelivered,
 }
 
 /// One run of the load generator.
@@ -223,12 +228,15 @@ impl Run {
             let planned = self.figure(&format!("planned_{key}"));
             self.figure(key) >= planned * (1.0 - SHORTFALL_MAX) - 3.0 * planned.sqrt()
         };
+        let undelivered = self.figure("lost") + self.figure("bounced");
         if self.results.is_null() {
             Some(Failure::NoAnswer)
         } else if self.figure("p99_milliseconds") >= P99_MILLIS_MAX {
             Some(Failure::Slow)
         } else if !(is_complete("chat_messages") && is_complete("resumptions")) {
             Some(Failure::Incomplete)
+        } else if undelivered > UNDELIVERED_SHARE_MAX * self.figure("chat_messages") {
+            Some(Failure::Undelivered)
         } else {
             None
         }
@@ -242,6 +250,7 @@ impl fmt::Display for Run {
             Some(Failure::NoAnswer) => return write!(f, "the load generator has given up"),
             Some(Failure::Slow) => "too slow",
             Some(Failure::Incomplete) => "not all traffic was sent",
+            Some(Failure::Undelivered) => "messages were not delivered",
         };
         write!(f, "{verdict}: {}", self.results)
     }

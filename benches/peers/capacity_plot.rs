@@ -44,7 +44,7 @@ pub fn draw(path: &Path, curves: &[Curve]) -> anyhow::Result<()> {
         .configure_mesh()
         .light_line_style(TRANSPARENT)
         .label_style(FONT)
-        .x_desc("traffic of so many thousand devices, on one core")
+        .x_desc("traffic of so many thousand devices; three nodes share one core")
         .x_label_formatter(&|load| format!("{:.0}", load / 1_000.0))
         .y_desc("delay of a text, p99 in ms")
         .y_label_formatter(&|delay| format!("{delay:.0}"))

@@ -18,6 +18,10 @@ const COOKIE: &str = "secret";
 /// in use.
 const EPMD_PORT: u16 = 14_369;
 
+/// Erlang's options for nodes that share a core. Further scheduler threads would only compete with the first
+/// one, and a node that waits busily would take time from the others.
+const ON_ONE_CORE: &[&str] = &["+S", "1", "+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"];
+
 /// Turns message archives on, with the options that Debian's configuration suggests. They are in
 /// SQLite, which ejabberd recommends for small servers: with Mnesia, its default, it reads the
 /// whole archive of an account to store one more message.
@@ -176,12 +180,11 @@ impl Node {
             self.epmd = Some(epmd.spawn().expect("Erlang is installed"));
             wait_for_listener((self.placement.host, EPMD_PORT).into(), "epmd");
         }
-        // on a single core, further scheduler threads would only compete with the first one
         let is_pinned = self.placement.wrapper.iter().any(|arg| arg == "taskset");
         let mut erl = command(&self.placement.wrapper, "erl");
         erl.args(["-noinput", "-start_epmd", "false", "-name", &self.name, "-setcookie", COOKIE])
             .args(["+K", "true", "+P", "250000", "+Q", "250000"])
-            .args(if is_pinned { &["+S", "1"][..] } else { &[] })
+            .args(if is_pinned { ON_ONE_CORE } else { &[] })
             .args(["-mnesia", "dir"])
             .arg(format!("\"{}\"", self.folder.join("data").display()))
             .args(["-s", "ejabberd"])

@@ -267,6 +267,8 @@ async fn measure(
     } else {
         measure_load(target, crowd, &mut report).await?;
     }
+    // the figures hold even if the logouts then fail
+    report.print(target.json);
     if crowd.options.log_out {
         crowd.phase.set(Phase::LoggingOut);
         let have_all_left = |crowd: &Crowd| crowd.counts.borrow().logouts == target.users;
@@ -275,7 +277,6 @@ async fn measure(
             "the logouts take too long"
         );
     }
-    report.print(target.json);
     Ok(())
 }
 
