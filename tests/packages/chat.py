@@ -131,10 +131,10 @@ class Chat:
     async def enter(self):
         for name in NAMES:
             device = self.devices[name] = await self.log_in(name, "phone")
-            await device["xep_0045"].join_muc_wait(self.room, name, timeout=WAIT_SECONDS_MAX)
+            await device.plugin["xep_0045"].join_muc_wait(self.room, name, timeout=WAIT_SECONDS_MAX)
             if name == NAMES[0]:
-                form = device["xep_0004"].make_form(ftype="submit")
-                await device["xep_0045"].set_room_config(self.room, form)
+                form = device.plugin["xep_0004"].make_form(ftype="submit")
+                await device.plugin["xep_0045"].set_room_config(self.room, form)
         self.writers = [asyncio.create_task(self.write(name)) for name in NAMES]
 
     async def write(self, name):
@@ -193,13 +193,13 @@ class Chat:
             device.send_message(self.room, "farewell", mtype="groupchat")
             # slixmpp writes its own requests before the stanza, so they do not cover the last one
             await device.waiting_queue.join()
-            device["xep_0198"].request_ack()
+            device.plugin["xep_0198"].request_ack()
 
     async def read_archive(self, name):
         """What a new device finds of the messages from `name` to the partner."""
         device = await self.log_in(partner(name), "laptop")
         self.laptops.append(device)
-        pages = device["xep_0313"].iterate(with_jid=slixmpp.JID(f"{name}@{self.domain}"), rsm={"max": 100})
+        pages = device.plugin["xep_0313"].iterate(with_jid=slixmpp.JID(f"{name}@{self.domain}"), rsm={"max": 100})
         texts = [one["mam_result"]["forwarded"]["stanza"]["body"] async for one in pages]
         await device.leave()
         return texts

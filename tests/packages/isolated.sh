@@ -7,7 +7,7 @@ need_nodes() {
     need_package dnsmasq dnsmasq-base
     need_venv
     need_all
-    .venv/bin/python -c 'import slixmpp' 2> /dev/null || need_python slixmpp==1.10.0
+    .venv/bin/python -c 'import slixmpp' 2> /dev/null || need_python slixmpp==1.17.0
 }
 
 # run_isolated TEST...: runs Python tests of this folder in namespaces of their own. All ports are free

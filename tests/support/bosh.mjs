@@ -8,7 +8,6 @@
 // Every line of the output is something that happened to a client:
 //     NAME online JID | NAME heard FROM TEXT | NAME offline | NAME error TEXT
 
-import { webcrypto } from "node:crypto";
 import { setDefaultResultOrder } from "node:dns";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
@@ -18,7 +17,6 @@ const packages = createRequire(`${process.argv[2]}/`);
 // nodes of tests listen on IPv4 alone
 setDefaultResultOrder("ipv4first");
 // what browsers have
-globalThis.crypto ??= webcrypto;
 globalThis.XMLHttpRequest = packages("xhr2");
 const { Strophe, $msg, $pres } = packages("strophe.js");
 Object.defineProperty(XMLHttpRequest.prototype, "responseXML", {

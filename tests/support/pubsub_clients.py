@@ -31,7 +31,7 @@ async def with_slixmpp(ca, ports):
         juliet.add_event_handler(
             f"pubsub_{name}", lambda _, name=name: events.put_nowait(name)
         )
-    owner, reader = romeo["xep_0060"], juliet["xep_0060"]
+    owner, reader = romeo.plugin["xep_0060"], juliet.plugin["xep_0060"]
     node = (await owner.create_node(SERVICE, None))["pubsub"]["create"]["node"]
     form = (await owner.get_node_config(SERVICE, node))["pubsub_owner"]["configure"][
         "form"

@@ -76,9 +76,9 @@ class Client(slixmpp.ClientXMPP):
             self.register_plugin(plugin)
         self.add_event_handler("groupchat_message", self.heard_room)
         self.add_event_handler("groupchat_presence", self.sees_room)
-        self.add_event_handler("groupchat_subject", lambda m: say(name, "about", m["subject"]))
+        self.add_event_handler("groupchat_subject", self.heard_subject)
         self.add_event_handler("groupchat_invite", lambda m: say(name, "invited", m["from"]))
-        self["xep_0077"].create_account = False
+        self.plugin["xep_0077"].create_account = False
         self.add_event_handler("session_start", self.start)
         self.add_event_handler("message", self.heard)
         self.add_event_handler("message_error", self.bounced)
@@ -90,7 +90,7 @@ class Client(slixmpp.ClientXMPP):
 
     async def start(self, _):
         self.send_presence()
-        say(self.name, "mechanism", self["feature_mechanisms"].mech.name)
+        say(self.name, "mechanism", self.plugin["feature_mechanisms"].mech.name)
         say(self.name, "online", self.boundjid.full)
 
     def heard(self, message):
@@ -100,24 +100,27 @@ class Client(slixmpp.ClientXMPP):
     def heard_room(self, message):
         say(self.name, "room", message["from"], message["body"])
 
+    def heard_subject(self, message):
+        say(self.name, "about", message["subject"] or "")
+
     def sees_room(self, presence):
         if presence["type"] == "unavailable":
             say(self.name, "misses", presence["from"])
 
     async def enter(self, room, nick):
         try:
-            entering = self["xep_0045"].join_muc_wait(slixmpp.JID(room), nick, timeout=30)
+            entering = self.plugin["xep_0045"].join_muc_wait(slixmpp.JID(room), nick, timeout=30)
             _, subject, occupants, _ = await entering
         except slixmpp.exceptions.PresenceError as error:
             return say(self.name, "failed", error.presence["error"]["condition"])
         nicks = sorted(presence["from"].resource for presence in occupants)
-        say(self.name, "entered", room, "with", *nicks, "about", subject["subject"])
+        say(self.name, "entered", room, "with", *nicks, "about", subject["subject"] or "")
 
     async def persist(self, room):
-        form = await self["xep_0045"].get_room_config(room)
+        form = await self.plugin["xep_0045"].get_room_config(room)
         form["type"] = "submit"
         form.set_values({"muc#roomconfig_persistentroom": True, "muc#roomconfig_roomname": "Hall"})
-        await self["xep_0045"].set_room_config(room, form)
+        await self.plugin["xep_0045"].set_room_config(room, form)
 
     def sees(self, presence):
         if presence["from"].bare != self.boundjid.bare:
@@ -135,7 +138,7 @@ class Client(slixmpp.ClientXMPP):
 
     async def tell_archive(self, way, room=None):
         room = room and slixmpp.JID(room)
-        pages = self["xep_0313"].iterate(jid=room, reverse=way == "back", rsm={"max": 3})
+        pages = self.plugin["xep_0313"].iterate(jid=room, reverse=way == "back", rsm={"max": 3})
         async for message in pages:
             said = message["mam_result"]["forwarded"]["stanza"]
             say(self.name, "archived", said["from"], said["body"])
@@ -150,7 +153,7 @@ class Client(slixmpp.ClientXMPP):
             found.append(message["mam_result"]["forwarded"]["stanza"]["body"])
 
         self.register_handler(Callback("search", StanzaPath("message/mam_result"), collect))
-        pages = self["xep_0059"].iterate(
+        pages = self.plugin["xep_0059"].iterate(
             iq, "mam", amount=2, reverse=way == "back", recv_interface="mam_fin"
         )
         async for _ in pages:
@@ -159,7 +162,7 @@ class Client(slixmpp.ClientXMPP):
         say(self.name, "found", ", ".join(sorted(found)))
 
     async def put(self, name, text):
-        info = await self["xep_0030"].get_info(jid=self.boundjid.host)
+        info = await self.plugin["xep_0030"].get_info(jid=self.boundjid.host)
         assert ("store", "file") in [one[:2] for one in info["disco_info"]["identities"]]
         assert UPLOAD in info["disco_info"]["features"]
         size, kind = str(len(text.encode())), "text/plain"
@@ -228,7 +231,7 @@ class Publishing(Managed):
         self.add_event_handler("avatar_metadata_publish", self.avatar)
 
     async def start(self, event):
-        await self["xep_0115"].update_caps(broadcast=False)
+        await self.plugin["xep_0115"].update_caps(broadcast=False)
         await super().start(event)
 
     def avatar(self, message):
@@ -237,20 +240,20 @@ class Publishing(Managed):
 
     async def show(self, size):
         picture = bytes(number % 251 for number in range(size))
-        name = self["xep_0084"].generate_id(picture)
-        await self["xep_0084"].publish_avatar(picture)
+        name = self.plugin["xep_0084"].generate_id(picture)
+        await self.plugin["xep_0084"].publish_avatar(picture)
         info = {"id": name, "type": "image/png", "bytes": size}
-        await self["xep_0084"].publish_avatar_metadata(info)
+        await self.plugin["xep_0084"].publish_avatar_metadata(info)
 
     async def picture(self, jid, name):
-        answer = await self["xep_0084"].retrieve_avatar(jid, name)
+        answer = await self.plugin["xep_0084"].retrieve_avatar(jid, name)
         picture = answer["pubsub"]["items"]["item"]["avatar_data"]["value"]
-        say(self.name, "picture", len(picture), self["xep_0084"].generate_id(picture))
+        say(self.name, "picture", len(picture), self.plugin["xep_0084"].generate_id(picture))
 
     async def open(self, node, text):
         """As clients do for OMEMO: what is kept otherwise is configured."""
-        me, pubsub = self.boundjid.bare, self["xep_0060"]
-        options = self["xep_0004"].make_form(ftype="submit")
+        me, pubsub = self.boundjid.bare, self.plugin["xep_0060"]
+        options = self.plugin["xep_0004"].make_form(ftype="submit")
         kind = "http://jabber.org/protocol/pubsub#publish-options"
         options.add_field(var="FORM_TYPE", ftype="hidden", value=kind)
         options.add_field(var="pubsub#access_model", value="open")
@@ -271,7 +274,7 @@ class Publishing(Managed):
             await pubsub.publish(me, node, id="current", payload=payload, options=options)
 
     async def read(self, jid, node):
-        answer = await self["xep_0060"].get_items(jid, node)
+        answer = await self.plugin["xep_0060"].get_items(jid, node)
         for item in answer["pubsub"]["items"]:
             say(self.name, "read", item["payload"].text)
 
@@ -285,7 +288,7 @@ class Component(slixmpp.ComponentXMPP):
         self.auto_reconnect = False
         for plugin in ("xep_0030", "xep_0199"):
             self.register_plugin(plugin)
-        self["xep_0030"].add_identity(category="gateway", itype="test", name="A " + name)
+        self.plugin["xep_0030"].add_identity(category="gateway", itype="test", name="A " + name)
         self.add_event_handler("session_start", lambda _: say(name, "online", domain))
         self.add_event_handler("message", self.heard)
         self.add_event_handler("message_error", self.bounced)
@@ -316,7 +319,7 @@ class Component(slixmpp.ComponentXMPP):
 class Newcomer(Client):
     def __init__(self, *words):
         super().__init__(*words)
-        self["xep_0077"].create_account = True
+        self.plugin["xep_0077"].create_account = True
         self.add_event_handler("register", self.register)
 
     async def register(self, _):
@@ -337,13 +340,13 @@ async def report(client, what, answer):
 
 def give(client, node, fields):
     def fill_in(_, session):
-        form = client["xep_0004"].make_form(ftype="submit")
+        form = client.plugin["xep_0004"].make_form(ftype="submit")
         for field in fields:
             var, value = field.split("=", 1)
             form.add_field(var=var, value=value)
         session["payload"] = form
         session["next"] = told
-        client["xep_0050"].complete_command(session)
+        client.plugin["xep_0050"].complete_command(session)
 
     def told(iq, _):
         notes = [text for _, text in iq["command"]["notes"]]
@@ -353,7 +356,8 @@ def give(client, node, fields):
         say(client.name, "failed", iq["error"]["condition"])
 
     full = "http://jabber.org/protocol/admin#" + node
-    client["xep_0050"].start_command(client.boundjid.host, full, {"next": fill_in, "error": failed})
+    session = {"next": fill_in, "error": failed}
+    client.plugin["xep_0050"].start_command(client.boundjid.host, full, session)
 
 
 def connect(ca, name, jid, password, port, door, mechanism):
@@ -385,7 +389,7 @@ async def main(ca):
             clients[name].send_presence(pto=words[0])
         elif command == "ping":
             client = clients[name]
-            ping = client["xep_0199"].send_ping(words[0], timeout=30)
+            ping = client.plugin["xep_0199"].send_ping(words[0], timeout=30)
             await report(client, "pong", ping)
         elif command == "roster":
             await clients[name].tell_roster()
@@ -414,10 +418,10 @@ async def main(ca):
         elif command == "read":
             await report(clients[name], "did read", clients[name].read(*words))
         elif command == "password":
-            changed = clients[name]["xep_0077"].change_password(words[0])
+            changed = clients[name].plugin["xep_0077"].change_password(words[0])
             await report(clients[name], "did password", changed)
         elif command == "cancel":
-            cancelled = clients[name]["xep_0077"].cancel_registration()
+            cancelled = clients[name].plugin["xep_0077"].cancel_registration()
             await report(clients[name], "did cancel", cancelled)
         elif command == "command":
             give(clients[name], words[0], words[1:])
@@ -427,16 +431,17 @@ async def main(ca):
             text = " ".join(words[1:])
             clients[name].send_message(mto=words[0], mbody=text, mtype="groupchat")
         elif command == "subject":
-            clients[name]["xep_0045"].set_subject(words[0], " ".join(words[1:]))
+            clients[name].plugin["xep_0045"].set_subject(words[0], " ".join(words[1:]))
         elif command == "kick":
-            kicked = clients[name]["xep_0045"].set_role(words[0], words[1], "none")
+            kicked = clients[name].plugin["xep_0045"].set_role(words[0], words[1], "none")
             await report(clients[name], "did kick", kicked)
         elif command == "persist":
             await report(clients[name], "did persist", clients[name].persist(words[0]))
         elif command == "invite":
-            clients[name]["xep_0045"].invite(words[0], words[1], "come")
+            clients[name].plugin["xep_0045"].invite(words[0], words[1], "come")
         elif command == "nick":
-            changed = clients[name]["xep_0045"].set_self_nick(slixmpp.JID(words[0]), words[1])
+            rooms = clients[name].plugin["xep_0045"]
+            changed = rooms.set_self_nick(slixmpp.JID(words[0]), words[1])
             await report(clients[name], "did nick", changed)
         elif command == "put":
             await clients[name].put(words[0], " ".join(words[1:]))

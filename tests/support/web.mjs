@@ -15,7 +15,7 @@
 //     NAME loses JID | NAME returns | NAME error TEXT | meta URL
 //     NAME watches | NAME acknowledged TEXT
 
-import { pbkdf2Sync, webcrypto } from "node:crypto";
+import { pbkdf2Sync } from "node:crypto";
 import { setDefaultResultOrder } from "node:dns";
 import { once } from "node:events";
 import { createRequire } from "node:module";
@@ -24,11 +24,8 @@ import { pathToFileURL } from "node:url";
 
 // where `scripts/test --setup` has put it
 const packages = createRequire(`${process.argv[2]}/`);
-// nodes of tests listen on IPv4 alone, and an older Node tries only the first address
+// nodes of tests listen on IPv4 alone
 setDefaultResultOrder("ipv4first");
-// what browsers have, and not every version of Node
-globalThis.crypto ??= webcrypto;
-globalThis.WebSocket ??= packages("ws");
 // the library waits for another thread in each iteration, which on a busy machine outlasts the time for a login
 packages("sasl-scram-sha-1/lib/bitops").Hi = (password, salt, count) => pbkdf2Sync(password, salt, count, 20, "sha1");
 const { client, xml } = await import(pathToFileURL(packages.resolve("@xmpp/client")));

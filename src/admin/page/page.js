@@ -46,7 +46,7 @@ const state = {
   at: 0,
   /** @type {{since: number, why: string} | null} */ away: null,
   /** @type {Map<string, number>} When an alarm that may pass was first seen. */ passing: new Map(),
-  /** @type {keyof SPANS} */ span: 'hour',
+  /** @type {keyof typeof SPANS} */ span: 'hour',
   /** @type {number | null} Time under the pointer in the chart. */ moment: null,
   areAllEvents: false,
   /** @type {string | null} */ account: null,
