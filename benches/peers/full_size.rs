@@ -146,6 +146,13 @@ impl<'a> Site<'a> {
         self.add("all clients are online after, seconds", begin.elapsed().as_secs_f64());
         let after = self.add_memory("all online");
         self.add("all online, bytes that a session has added", self.bytes_each(after - before));
+        let store = std::fs::metadata(self.ours.nodes.list[0].folder.join("data/store.redb"));
+        let store_bytes = store.expect("a node has a store").len() as f64;
+        let accounts = (self.sessions / DEVICES) as f64;
+        self.add(
+            "all online, file of a node's store, bytes for each account",
+            store_bytes / accounts,
+        );
     }
 
     /// Sets the traffic for the rest of the benchmark.
