@@ -1,7 +1,7 @@
 //! Queue of events from the cluster to upper modules, meaning the modules that use the cluster,
-//! such as `router`. While `WAITING_MAX` or more events are queued, this node does not read from
-//! its connections to other nodes. A delivery is a message between nodes that the receiver must
-//! acknowledge.
+//! such as `router`. While `WAITING_MAX` or more events are queued, this node reads from its
+//! connections to other nodes only enough to hear their heartbeats. A delivery is a message between
+//! nodes that the receiver must acknowledge.
 
 pub mod ack_duty;
 pub mod envelope_lanes;
@@ -19,8 +19,8 @@ use crate::events::ack_duty::AckDuty;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
 
-/// Length of the event queue at which this node stops reading from its connections to other nodes.
-/// This is an unmeasured default.
+/// Length of the event queue at which this node slows its reading from connections to other nodes.
+/// At twice this length it stops reading. This is an unmeasured default.
 ///
 /// Events that originate on this node are still queued beyond this length. They have other bounds:
 ///
@@ -149,6 +149,12 @@ impl ClusterEventSender {
     /// Whether fewer than [`WAITING_MAX`] events are queued.
     pub(super) fn has_capacity(&self) -> bool {
         self.backlog.count.load(Ordering::Relaxed) < WAITING_MAX
+    }
+
+    /// Whether the queue still takes the events that are read together with heartbeats. If it does
+    /// not, the links fall silent, so that other nodes give up a node whose upper modules hang.
+    pub(super) fn has_reserve(&self) -> bool {
+        self.backlog.count.load(Ordering::Relaxed) < 2 * WAITING_MAX
     }
 
     /// Waits while [`WAITING_MAX`] or more events are queued.

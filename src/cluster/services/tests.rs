@@ -295,6 +295,31 @@ async fn barrier_waits_for_a_stalled_member_until_it_is_lost() {
 }
 
 #[tokio::test]
+async fn node_with_a_full_queue_of_events_still_hears_its_links() {
+    let [a, b] = start([Protocol::V6; 2]).await;
+    let wait_until = async |is_reached: &dyn Fn() -> bool| {
+        while !is_reached() {
+            task::yield_now().await;
+        }
+    };
+    let arrival = || b.cluster.members().get(a.id()).map(|member| member.arrival);
+    let first_arrival = arrival();
+    b.is_running.send_replace(false);
+    (0..8_500).for_each(|_| a.cluster.deliver(b.id(), Bytes::from_static(b"text")));
+    in_time(wait_until(&|| !b.cluster.events.has_capacity())).await;
+    // each row needs a read of its own, so that all together outlast the silence that closes a link
+    for number in 1..=10 {
+        let jid = format!("juliet@im/{number}").into();
+        let row = SessionRow { jid, priority: None, flags: 0, bound: 1 };
+        a.cluster.put_row(number as u64, EphemeralRow::Session(row));
+        in_time(wait_until(&|| b.cluster.tables().sessions.len() == number)).await;
+    }
+    b.is_running.send_replace(true);
+    in_time(a.cluster.barrier()).await;
+    assert_eq!((b.handled(), arrival()), (8_500, first_arrival));
+}
+
+#[tokio::test]
 async fn call_to_a_lost_node_ends_with_its_link() {
     let protocol = Protocol::NEWEST;
     let [caller] = start([protocol]).await;
