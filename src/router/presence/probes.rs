@@ -237,9 +237,16 @@ impl Presence {
         spawn(async move {
             // waits to learn whether other nodes had given this node up: if so, its sessions may have to end
             this.router.adoption.absences.wait_for_reports().await;
+            // only accounts with a session on `to` get the presence, so this waits for that node's rows
+            this.modules.cluster.barrier_with(to).await;
             spawn_blocking(move || {
+                let counts = this.modules.cluster.tables().sessions.counts_by_owner();
                 for_each_caught(this.modules.sessions.all_local(), |session| {
-                    this.resend_presence_of(&session, to);
+                    let directed = session.sent_presence().directed_to.clone();
+                    this.announce_recipients((&session.jid, &directed), true, Some(to));
+                    if counts.contains_key(&to) {
+                        this.resend_presence_of(&session, to);
+                    }
                 });
             });
         });
@@ -247,8 +254,6 @@ impl Presence {
 
     fn resend_presence_of(&self, session: &BoundSession, to: NodeId) {
         let account = session.jid.bare();
-        let directed = session.sent_presence().directed_to.clone();
-        self.announce_recipients((&session.jid, &directed), true, Some(to));
         // leaves out contacts from shared groups, which `resend_presence_to_groups` covers
         let accounts = self.contacts(&account).watchers(&account, |_| false);
         if self.may_be_outdated(session) {
@@ -258,7 +263,9 @@ impl Presence {
             }
             return;
         }
-        let accounts: Vec<Jid> = accounts.into_iter().map(Jid::from).collect();
+        let table = &self.modules.cluster.tables().sessions;
+        let is_there = |contact: &BareJid| !table.numbers_of(to, contact.as_str()).is_empty();
+        let accounts: Vec<Jid> = accounts.into_iter().filter(is_there).map(Jid::from).collect();
         if let Some(last) = &session.sent_presence().last {
             self.send_to_node(to, last, &accounts);
         }
@@ -275,7 +282,7 @@ impl Presence {
         if self.modules.contacts.shared().is_empty() {
             return;
         }
-        // only group members with a session on `to` get the presence, so this waits for that node's rows
+        // as in `resend_presence_to`
         self.modules.cluster.barrier_with(to).await;
         let send = move || {
             let is_connected = |jid: &BareJid| {
