@@ -213,7 +213,7 @@ impl C2sStream<'_> {
                         let tokens = Arc::clone(&state.client_tokens);
                         return client.close_when_safe(connection, &tokens).await;
                     }
-                    client.send_element(ack::answer(state.client_tokens.last_count()));
+                    state.client_tokens.send_answer(state.client_tokens.last_count());
                 }
                 client.session.finish("</stream:stream>".into());
             }

@@ -62,6 +62,8 @@ pub struct ClientTokens {
     count: Mutex<StanzaCounts>,
     /// The client's outbox, to which acknowledgements are written.
     outbox: Weak<Outbox<DeliveryToken>>,
+    /// The latest count in `outbox`. Locked while a count is put there: see [`Self::send_answer`].
+    answered: Mutex<u32>,
     client: CountedClient,
     /// A random number from which the deduplication ids of the client's messages are derived.
     seed: u64,
@@ -172,7 +174,7 @@ impl ClientTokens {
         outbox: &Arc<Outbox<DeliveryToken>>,
         client: CountedClient,
     ) -> Arc<Self> {
-        let received = received.into();
+        let (answered, received) = (Mutex::new(received), received.into());
         let count = StanzaCounts {
             received,
             safe: received,
@@ -185,6 +187,7 @@ impl ClientTokens {
         Arc::new(Self {
             count,
             outbox,
+            answered,
             client,
             seed,
             numbering,
@@ -502,10 +505,16 @@ impl ClientTokens {
         h
     }
 
-    fn send_answer(&self, h: u32) {
+    /// Acknowledges `h` stanzas. Repeats a higher count if another thread has sent one since `h` was read,
+    /// because a client ends its stream if the count goes back.
+    pub fn send_answer(&self, h: u32) {
+        let mut answered = self.answered.lock();
+        if h.wrapping_sub(*answered).cast_signed() > 0 {
+            *answered = h;
+        }
         if let Some(outbox) = self.outbox.upgrade() {
             // if the outbox is closed or full, the client will request the count again
-            let _ = outbox.push(ack::answer(h), DeliveryToken::default());
+            let _ = outbox.push(ack::answer(*answered), DeliveryToken::default());
         }
     }
 
@@ -707,6 +716,21 @@ mod tests {
         assert_eq!(tokens.requested_ack(), Some(2));
         tokens.count_other();
         assert!(sent(&outbox).is_empty(), "no new request");
+    }
+
+    #[test]
+    fn overtaken_answer_does_not_take_the_count_back() {
+        let outbox = Arc::new(Outbox::new(1_000));
+        let tokens = new_tokens(u32::MAX, &outbox);
+        let overtaken = tokens.requested_ack().expect("nothing is delivered");
+        let message = tokens.count_message(Bytes::new());
+        assert_eq!(tokens.requested_ack(), None);
+        message.done();
+        tokens.send_answer(overtaken);
+        assert_eq!(
+            sent(&outbox),
+            [0, 0].map(|h| String::from_utf8_lossy(&ack::answer(h)).into_owned())
+        );
     }
 
     #[tokio::test]

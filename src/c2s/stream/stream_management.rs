@@ -186,7 +186,7 @@ impl C2sStream<'_> {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;
         if let Some(h) = state.client_tokens.overdue_ack() {
-            self.send_element(ack::answer(h));
+            state.client_tokens.send_answer(h);
         }
     }
 
@@ -226,7 +226,7 @@ impl C2sStream<'_> {
         match (raw.name(), &mut self.stream_management) {
             ("enable", None) => self.enable_stream_management(raw, connection),
             ("r", Some(state)) => match state.client_tokens.requested_ack() {
-                Some(h) => self.send_element(ack::answer(h)),
+                Some(h) => state.client_tokens.send_answer(h),
                 None => {
                     state.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY_MAX);
                 }

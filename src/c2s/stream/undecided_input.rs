@@ -10,7 +10,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use jabiru_accounts::guests::is_guest;
-use jabiru_net::ack;
 use jabiru_net::connection::StreamConnection;
 use jabiru_router::filtering::decision::{Decision, MessageOrigin, Refusal};
 use jabiru_router::filtering::queue::DecisionQueue;
@@ -129,7 +128,7 @@ impl C2sStream<'_> {
             && let tokens = &state.client_tokens
             && let Some(h) = tokens.requested_ack().or_else(|| tokens.overdue_ack())
         {
-            self.send_element(ack::answer(h));
+            tokens.send_answer(h);
         }
         self.undecided = Some(input);
         Ok(())
