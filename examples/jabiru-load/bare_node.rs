@@ -230,7 +230,7 @@ impl Node {
 
     async fn send_batches(self: Rc<Self>) {
         let mut pace = Pace::behind_beat(Duration::ZERO, PERIOD);
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             while self.next_batch.borrow().1.is_empty() {
                 self.has_batch.notified().await;
             }

@@ -74,7 +74,7 @@ type SaltedPasswords = Arc<Mutex<HashMap<(String, Vec<u8>), Vec<u8>>>>;
 
 impl Dialer {
     pub fn new(target: &Target) -> anyhow::Result<Dialer> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = jabiru_net::crypto::provider();
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .dangerous()

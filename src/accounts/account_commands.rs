@@ -154,7 +154,7 @@ pub async fn send(
 }
 
 fn encode(request: &(BareJid, AccountCommand)) -> Bytes {
-    let mut body = postcard::to_stdvec(request).expect("a command can be encoded");
+    let mut body = postcard::to_vec(request).expect("a command can be encoded");
     if let AccountCommand::Add(credentials)
     | AccountCommand::AddAt(credentials, _)
     | AccountCommand::Password(credentials) = &request.1

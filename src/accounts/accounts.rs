@@ -35,7 +35,7 @@ use jabiru_store::table::OwnerTable;
 use jabiru_store::table::row_owners::AccountIncarnation;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
-use rand::TryRngCore;
+use rand::TryRng;
 use serde::{Deserialize, Serialize};
 
 use crate::accounts::external_accounts::ExternalAccounts;
@@ -184,7 +184,7 @@ impl AccountRow {
     pub(super) fn encode(mut self) -> Vec<u8> {
         // versions that do not know bans see the account as disabled
         self.credentials.is_disabled = self.status.ban.is_some();
-        postcard::to_stdvec(&(self.credentials, self.status))
+        postcard::to_vec(&(self.credentials, self.status))
             .expect("an account has only fields that postcard knows")
     }
 }
@@ -226,10 +226,9 @@ fn terms(row: &IndexedRow<'_>) -> IndexTerms {
 fn split(stored: &[u8]) -> Option<FieldValues> {
     let (AccountRow { mut credentials, status }, rest) = AccountRow::decode_prefix(stored)?;
     credentials.is_disabled = false;
-    let mut fields =
-        FieldValues::from([(PASSWORD.to_vec(), postcard::to_stdvec(&credentials).ok()?)]);
+    let mut fields = FieldValues::from([(PASSWORD.to_vec(), postcard::to_vec(&credentials).ok()?)]);
     if let Some(ban) = status.ban {
-        fields.insert(BAN.to_vec(), postcard::to_stdvec(&ban).ok()?);
+        fields.insert(BAN.to_vec(), postcard::to_vec(&ban).ok()?);
     }
     if status.is_being_removed {
         fields.insert(REMOVAL.to_vec(), Vec::new());
@@ -622,7 +621,7 @@ fn derive_keys(
     with_sha512: bool,
 ) -> Result<Credentials, HashError> {
     let mut salt = [0; SALT_BYTES];
-    rand::rngs::OsRng.try_fill_bytes(&mut salt).map_err(|_| HashError::Random)?;
+    rand::rngs::SysRng.try_fill_bytes(&mut salt).map_err(|_| HashError::Random)?;
     let mut credentials = Credentials::from_password(password, salt, iterations)?;
     if with_sha512 {
         credentials.add_sha512(password);
@@ -666,7 +665,7 @@ mod tests {
             credentials: Credentials,
         }
         let stored =
-            postcard::to_stdvec(&FirstVersionRow { credentials: credentials() }).expect("written");
+            postcard::to_vec(&FirstVersionRow { credentials: credentials() }).expect("written");
         let row = AccountRow { credentials: credentials(), status: AccountStatus::default() };
         assert_eq!(AccountRow::decode(&stored), Some(row));
         assert_eq!(

@@ -2,7 +2,7 @@
 //! Every node recognises a guest by its address alone.
 
 use jabiru_xmpp::jid::{BareJid, Domain};
-use rand::RngCore;
+use rand::Rng;
 
 /// How the name of a guest begins.
 pub const PREFIX: &str = "guest~";
@@ -11,7 +11,7 @@ pub const PREFIX: &str = "guest~";
 const DIGITS: usize = 24;
 
 /// A new address of a guest of `domain`.
-pub fn new_guest(domain: &Domain, random: &mut dyn RngCore) -> Option<BareJid> {
+pub fn new_guest(domain: &Domain, random: &mut dyn Rng) -> Option<BareJid> {
     let name = format!("{PREFIX}{:016x}{:08x}", random.next_u64(), random.next_u32());
     BareJid::of_account(&name, domain).ok()
 }

@@ -198,7 +198,7 @@ mod tests {
         let marks = ContactRequest::among(Marks::default(), &contact, Author::Contact, id);
         let marks = marks.marks(false).expect("a mark");
         let mut test = WireFormatTest::load("accounts", "handled requests about contacts");
-        test.check_encoding("value", &postcard::to_stdvec(&marks).expect("encoded"));
+        test.check_encoding("value", &postcard::to_vec(&marks).expect("encoded"));
         test.finish();
     }
 }

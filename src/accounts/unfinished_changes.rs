@@ -144,10 +144,10 @@ mod tests {
     fn unfinished_changes_keep_their_format() {
         let change = change(ChangeKind::Mutual(SubscriptionState::None), &["p"]);
         let mut test = WireFormatTest::load("accounts", "unfinished changes of contacts");
-        test.check_encoding("value", &postcard::to_stdvec(&change).expect("encoded"));
+        test.check_encoding("value", &postcard::to_vec(&change).expect("encoded"));
         let request =
             UnfinishedChange { kind: ChangeKind::PendingIn, stanzas: Vec::new(), ..change };
-        test.check_encoding("request", &postcard::to_stdvec(&request).expect("encoded"));
+        test.check_encoding("request", &postcard::to_vec(&request).expect("encoded"));
         test.finish();
     }
 }

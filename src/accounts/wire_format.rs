@@ -33,7 +33,7 @@ const STATES: [SubscriptionState; 9] = [
 ];
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain")
+    postcard::to_vec(value).expect("plain")
 }
 
 fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(

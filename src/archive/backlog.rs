@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn backlog_reports_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("archive", "backlog");
-        let encode = |bytes: &u64| postcard::to_stdvec(bytes).expect("plain");
+        let encode = |bytes: &u64| postcard::to_vec(bytes).expect("plain");
         let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
         wire_format.check_codec("backlog of archives", &300, encode, decode);
         wire_format.finish();

@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn stored_notices_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("archive", "notices");
-        let encode = |ids: &Vec<EncodedId>| postcard::to_stdvec(ids).expect("plain");
+        let encode = |ids: &Vec<EncodedId>| postcard::to_vec(ids).expect("plain");
         let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
         wire_format.check_codec(
             "archived messages",

@@ -695,8 +695,8 @@ mod tests {
             upper_bounds: vec![(5, 6)],
             progress: SearchProgress::default(),
         };
-        wire_format.check_encoding("selection", &postcard::to_stdvec(&selection).expect("plain"));
-        wire_format.check_encoding("part", &postcard::to_stdvec(&part).expect("plain"));
+        wire_format.check_encoding("selection", &postcard::to_vec(&selection).expect("plain"));
+        wire_format.check_encoding("part", &postcard::to_vec(&part).expect("plain"));
         let [room, account] = ["r@c", "a@b"].map(|jid| BareJid::parse(jid).expect("an address"));
         let limit = SearchLimit::of_request();
         let progress = SearchProgress { end: Some((1, 2)), unused: limit };

@@ -33,7 +33,7 @@ use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{SeedableRng, TryRngCore};
+use rand::{SeedableRng, TryRng};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -130,7 +130,7 @@ impl<'a> PendingClient<'a> {
     /// Prepares the negotiation on a new connection.
     pub fn new(listener: &'a C2sListener, address: SocketAddr, transport: C2sTransport) -> Self {
         let mut seed = [0; 32];
-        rand::rngs::OsRng.try_fill_bytes(&mut seed).expect("the kernel gives random bytes");
+        rand::rngs::SysRng.try_fill_bytes(&mut seed).expect("the kernel gives random bytes");
         Self {
             listener,
             address,

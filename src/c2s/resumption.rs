@@ -294,7 +294,7 @@ mod tests {
         wire_format.check_codec(
             "state of a session",
             &state,
-            |state| postcard::to_stdvec(state).expect("postcard knows all fields"),
+            |state| postcard::to_vec(state).expect("postcard knows all fields"),
             |bytes| postcard::from_bytes(bytes).ok(),
         );
         wire_format.finish();

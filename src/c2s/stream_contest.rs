@@ -213,7 +213,7 @@ mod tests {
     fn challenge_ends_with_the_count_of_the_client() {
         let challenger = SessionRef { owner: NodeId::new(1, 2), number: 3 };
         let fields = ("id", challenger, StreamRank::default(), 4_u64, Some(5_u32));
-        let bytes = postcard::to_stdvec(&fields).unwrap();
+        let bytes = postcard::to_vec(&fields).unwrap();
         assert_eq!(postcard::from_bytes::<Challenge>(&bytes).unwrap().acknowledged, Some(5));
     }
 }

@@ -373,11 +373,11 @@ mod tests {
 
     #[test]
     fn component_row_is_compatible_with_its_first_format() {
-        let old = postcard::to_stdvec(&("chat.example.org", "a/b")).unwrap();
+        let old = postcard::to_vec(&("chat.example.org", "a/b")).unwrap();
         let row: ComponentRow = postcard::from_bytes(&old).unwrap();
         assert_eq!((&*row.instance, row.weight, row.is_draining), ("a/b", 1, false));
         let titled = ComponentRow { title: "Chat".into(), ..row };
-        let written = postcard::to_stdvec(&titled).unwrap();
+        let written = postcard::to_vec(&titled).unwrap();
         assert_eq!(postcard::from_bytes::<ComponentRow>(&written).unwrap(), titled);
         let pair: (String, String) = postcard::from_bytes(&written).unwrap();
         assert_eq!(
@@ -389,11 +389,11 @@ mod tests {
     #[test]
     fn component_row_keeps_the_fields_of_newer_versions() {
         let text = ["a#1", "1", "0", "7", "Chat", "hfu:one", "new", ""].join("\0");
-        let wire = postcard::to_stdvec(&("chat.example.org", &text)).unwrap();
+        let wire = postcard::to_vec(&("chat.example.org", &text)).unwrap();
         let row: ComponentRow = postcard::from_bytes(&wire).unwrap();
         assert_eq!(&*row.nested, "hfu:one");
         assert_eq!(*row.pack().text, format!("chat.example.org/{text}"));
-        assert_eq!(postcard::to_stdvec(&row).unwrap(), wire);
+        assert_eq!(postcard::to_vec(&row).unwrap(), wire);
     }
 
     #[test]

@@ -311,7 +311,7 @@ impl MeshFrame {
         out.extend_from_slice(&[version, PLAIN]);
         let body = start + 2;
         // postcard cannot fail for these types when it writes to a `Vec`
-        postcard::to_io(self, &mut *out).map_err(|_| FrameError::OwnTooLong)?;
+        postcard::to_extend(self, out).map_err(|_| FrameError::OwnTooLong)?;
         let length = out.len() - body;
         if length > UNPACKED_BYTES_MAX {
             return Err(FrameError::OwnTooLong);

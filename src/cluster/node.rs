@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn node_name_from_the_wire_is_validated() {
-        let bytes = postcard::to_stdvec("Not A Name").unwrap();
+        let bytes = postcard::to_vec("Not A Name").unwrap();
         assert!(postcard::from_bytes::<NodeName>(&bytes).is_err());
     }
 }

@@ -196,7 +196,7 @@ fn frame_length_precedes_the_frame() {
 fn ephemeral_rows_keep_their_format() {
     let mut format_test = WireFormatTest::load(FILE, "soft rows");
     for (name, row) in rows() {
-        let written = |row: &EphemeralRow| postcard::to_stdvec(row).expect("plain");
+        let written = |row: &EphemeralRow| postcard::to_vec(row).expect("plain");
         format_test.check_codec(name, &row, written, |bytes| postcard::from_bytes(bytes).ok());
         // nodes compare these hashes in their digests
         let (kind, packed) = row.pack();
@@ -295,8 +295,8 @@ fn node_requests_keep_their_format() {
     let refusals =
         [Refusal::UnknownService, Refusal::Unreadable, Refusal::Dropped, Refusal::NotHome];
     let name = "refusals: unknown, unreadable, dropped, not home";
-    format_test.check_encoding(name, &postcard::to_stdvec(&refusals).expect("plain"));
+    format_test.check_encoding(name, &postcard::to_vec(&refusals).expect("plain"));
     let marker = Progress { envelope: 300, rows: vec![(NodeId::new(1, 2), 3)] };
-    format_test.check_encoding("a marker", &postcard::to_stdvec(&marker).expect("plain"));
+    format_test.check_encoding("a marker", &postcard::to_vec(&marker).expect("plain"));
     format_test.finish();
 }

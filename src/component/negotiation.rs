@@ -19,7 +19,7 @@ use jabiru_xml::header::write_header;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::Domain;
 use jabiru_xmpp::namespaces::{COMPONENT, STREAM};
-use rand::RngCore;
+use rand::Rng;
 use sha1::{Digest, Sha1};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
@@ -144,7 +144,7 @@ impl ComponentStreamMachine {
     pub fn handle(
         &mut self,
         event: ComponentStreamEvent<'_>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
         out: &mut Vec<ComponentStreamAction>,
     ) {
         let state = std::mem::replace(&mut self.state, State::Over);
@@ -169,19 +169,14 @@ impl ComponentStreamMachine {
 
     /// Ends the stream for an external reason, such as invalid XML or a timeout. Returns the bytes
     /// to write.
-    pub fn fail(&mut self, error: &StreamError, random: &mut dyn RngCore) -> Bytes {
+    pub fn fail(&mut self, error: &StreamError, random: &mut dyn Rng) -> Bytes {
         let state = std::mem::replace(&mut self.state, State::Over);
         self.closing_bytes(!matches!(state, State::ExpectHeader), error, random)
     }
 
     /// Returns the last bytes to write on a failed stream: the stream error, preceded by a stream
     /// header if the server has not sent one yet (RFC 6120 §4.9.1.2).
-    fn closing_bytes(
-        &self,
-        has_header: bool,
-        error: &StreamError,
-        random: &mut dyn RngCore,
-    ) -> Bytes {
+    fn closing_bytes(&self, has_header: bool, error: &StreamError, random: &mut dyn Rng) -> Bytes {
         let mut last_bytes = Vec::new();
         if !has_header {
             last_bytes.extend_from_slice(&header(
@@ -197,7 +192,7 @@ impl ComponentStreamMachine {
     fn handle_header(
         &self,
         head: &Header,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
         out: &mut Vec<ComponentStreamAction>,
     ) -> ComponentStreamStep {
         if head.name != "stream" {

@@ -21,7 +21,7 @@ use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::Domain;
 use rand::rngs::StdRng;
-use rand::{SeedableRng, TryRngCore};
+use rand::{SeedableRng, TryRng};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
@@ -69,7 +69,7 @@ impl PendingComponent {
         tls_mode: ListenerTlsMode,
     ) -> Self {
         let mut seed = [0; 32];
-        rand::rngs::OsRng.try_fill_bytes(&mut seed).expect("the kernel gives random bytes");
+        rand::rngs::SysRng.try_fill_bytes(&mut seed).expect("the kernel gives random bytes");
         Self {
             outbox: Arc::new(Outbox::new(listener.config.outbox_bytes_max.bytes())),
             framer: Framer::new(listener.unauthenticated_limits()),

@@ -88,7 +88,7 @@ impl<T: Serialize + DeserializeOwned> Spool<T> {
     }
 
     pub(super) fn add(&mut self, key: SortKey, value: &T) -> Result<(), ImportFileError> {
-        let value = postcard::to_stdvec(value).map_err(io::Error::other).map_err(spool_error)?;
+        let value = postcard::to_vec(value).map_err(io::Error::other).map_err(spool_error)?;
         self.bytes += ENTRY_BYTES + key.0.capacity() + value.capacity();
         self.entries.push((key.0, value));
         if self.bytes > self.run_bytes { self.write_run().map_err(spool_error) } else { Ok(()) }

@@ -566,7 +566,6 @@ pub(super) mod tests {
 
     use jabiru_host::net::{TcpListener, TcpStream};
     use rcgen::{CertificateParams, KeyPair};
-    use rustls::crypto::ring::default_provider;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, ServerConfig};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -599,13 +598,13 @@ pub(super) mod tests {
         let params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         let chain = vec![params.self_signed(&key).expect("signed").der().clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
-        let server = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let server = ServerConfig::builder_with_provider(crate::crypto::provider())
             .with_safe_default_protocol_versions()
             .expect("supported")
             .with_no_client_auth()
             .with_single_cert(chain, key)
             .expect("a pair");
-        let client = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let client = ClientConfig::builder_with_provider(crate::crypto::provider())
             .with_safe_default_protocol_versions()
             .expect("supported")
             .dangerous()

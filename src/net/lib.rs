@@ -12,6 +12,7 @@ pub mod answer_timer;
 pub mod client_hello;
 pub mod connection;
 pub mod connections;
+pub mod crypto;
 pub mod dns_name;
 pub mod happy_eyeballs;
 pub mod http_client;

@@ -45,7 +45,7 @@ pub fn server_config(
     domain: Option<&str>,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, Error> {
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crate::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_client_cert_verifier(AnyCertificateVerifier::new())
         .with_cert_resolver(certificates.resolver(domain));
@@ -66,7 +66,7 @@ pub fn client_config(
 ) -> Result<Arc<ClientConfig>, Error> {
     let resolver =
         ClientCertResolver { certificates: Arc::clone(certificates), domain: domain.to_owned() };
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(crate::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .dangerous()
         .with_custom_certificate_verifier(AnyCertificateVerifier::new())
@@ -93,10 +93,6 @@ impl fmt::Debug for PeerTlsInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PeerTlsInfo").field("version", &self.version).finish_non_exhaustive()
     }
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Presents the current certificate of a local domain to the remote server.
@@ -128,7 +124,7 @@ pub struct AnyCertificateVerifier {
 impl AnyCertificateVerifier {
     /// Creates a verifier that uses the `ring` crypto provider.
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { provider: provider() })
+        Arc::new(Self { provider: crate::crypto::provider() })
     }
 
     fn check_tls12_signature(

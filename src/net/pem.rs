@@ -147,7 +147,7 @@ fn parse_unmatched(
     }
     let key = PrivateKeyDer::from_pem_slice(key_text)
         .map_err(|source| TlsError::Pem { path: file.key.clone(), source })?;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = crate::crypto::provider();
     let key =
         provider.key_provider.load_private_key(key).map_err(|error| pair_error(file, error))?;
     Ok(CertifiedKey::new(order_chain(chain, &key), key))

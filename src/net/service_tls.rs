@@ -83,7 +83,7 @@ fn builder(
     version: Option<&'static SupportedProtocolVersion>,
 ) -> ConfigBuilder<ClientConfig, WantsVerifier> {
     let versions = if version.is_some() { version.as_slice() } else { rustls::DEFAULT_VERSIONS };
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(crate::crypto::provider())
         .with_protocol_versions(versions)
         .expect("ring has cipher suites for TLS 1.2 and 1.3")
 }
@@ -127,7 +127,7 @@ impl ServiceTls {
         if roots.is_empty() {
             return Err(unusable(ca_file, "it contains no certificate in PEM".into()));
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::crypto::provider();
         let algorithms = provider.signature_verification_algorithms;
         let revocations = self.revocations_file.as_deref();
         let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
@@ -241,7 +241,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), certificate.der()).expect("writable");
         let client = TlsConnector::from(client_config(Some(file.path())).expect("a certificate"));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::crypto::provider();
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
         let key = provider.key_provider.load_private_key(key.into()).expect("a key");
         let pair = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key));

@@ -111,7 +111,7 @@ impl TicketKeys {
             SentTicketKey { name: key.name, secret: *key.secret, seconds }
         };
         let sent: Vec<SentTicketKey> = keys.own.iter().map(to_sent).collect();
-        postcard::to_stdvec(&sent).unwrap_or_default()
+        postcard::to_vec(&sent).unwrap_or_default()
     }
 
     /// Stores the keys that another node has sent. If the message is invalid, stores nothing and
@@ -142,7 +142,7 @@ impl TicketKeys {
         let key = keys.own.get(1)?;
         let nonce: [u8; NONCE_BYTES] = rand::random();
         let sealed =
-            key.cipher().encrypt(XNonce::from_slice(&nonce), Payload { msg: state, aad: digest });
+            key.cipher().encrypt(&XNonce::from(nonce), Payload { msg: state, aad: digest });
         Some([&key.name[..], &nonce, &sealed.ok()?].concat())
     }
 
@@ -151,11 +151,11 @@ impl TicketKeys {
     /// ticket's key is unknown or has expired.
     pub(super) fn open(&self, ticket: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
         let (name, rest) = ticket.split_at_checked(NAME_BYTES)?;
-        let (nonce, sealed) = rest.split_at_checked(NONCE_BYTES)?;
+        let (nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let keys = self.0.read();
         let key = keys.own.iter().chain(&keys.peer_keys).find(|key| key.name == name)?;
         let sealed = Payload { msg: sealed, aad: digest };
-        key.cipher().decrypt(XNonce::from_slice(nonce), sealed).ok()
+        key.cipher().decrypt(&XNonce::from(*nonce), sealed).ok()
     }
 }
 
@@ -226,7 +226,7 @@ mod tests {
                 seconds: u64::MAX,
             })
             .collect();
-        let too_many = postcard::to_stdvec(&too_many).expect("written");
+        let too_many = postcard::to_vec(&too_many).expect("written");
         for invalid in [&b"\xff\xff\xff\xff"[..], &too_many] {
             assert!(!tickets.import(invalid, now));
         }

@@ -660,7 +660,7 @@ fn strictness(part: &[u8]) -> Option<u8> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("it has only fields that postcard knows")
+    postcard::to_vec(value).expect("it has only fields that postcard knows")
 }
 
 impl PublishModel {

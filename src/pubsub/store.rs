@@ -149,8 +149,8 @@ impl Item {
 impl RowValue for Item {
     fn to_row(&self) -> Bytes {
         let row = match &self.publisher {
-            Some(publisher) => postcard::to_stdvec(&(self.time, &self.payload, publisher)),
-            None => postcard::to_stdvec(&(self.time, &self.payload)),
+            Some(publisher) => postcard::to_vec(&(self.time, &self.payload, publisher)),
+            None => postcard::to_vec(&(self.time, &self.payload)),
         };
         row.expect("it has only fields that postcard knows").into()
     }

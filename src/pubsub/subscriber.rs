@@ -71,8 +71,8 @@ impl RowValue for Subscriber {
     fn to_row(&self) -> Bytes {
         let row = match self.0.as_slice() {
             [] => Ok(Vec::new()),
-            [only] => postcard::to_stdvec(only),
-            [first, others @ ..] => postcard::to_stdvec(&(first, others)),
+            [only] => postcard::to_vec(only),
+            [first, others @ ..] => postcard::to_vec(&(first, others)),
         };
         row.expect("addresses are strings").into()
     }

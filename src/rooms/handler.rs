@@ -361,7 +361,7 @@ impl RoomHandler<'_> {
     }
 
     fn reply_error(&mut self, error: StanzaError) {
-        self.step.refusal = Some(error).filter(|_| self.origin != Origin::User);
+        self.step.refusal = (self.origin != Origin::User).then_some(error);
         let Some(mut answer) = stanzas::error_by(&self.input.stanza, error) else { return };
         if let Kind::Presence(_) = answer.kind {
             // this element tells the client that the error comes from a room

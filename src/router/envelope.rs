@@ -346,7 +346,9 @@ impl StanzaEnvelopeToken {
 /// version has written it.
 #[derive(Debug, thiserror::Error)]
 #[error("unreadable envelope header")]
-pub struct EnvelopeHeaderError(#[source] postcard::Error);
+pub struct EnvelopeHeaderError(
+    #[source] postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>,
+);
 
 impl EnvelopeHeader {
     /// A header without a deduplication id.
@@ -360,7 +362,7 @@ impl EnvelopeHeader {
         if let Ok(header) = postcard::to_slice(self, &mut buffer) {
             return [&*header, &stanza[..]].concat().into();
         }
-        let header = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        let header = postcard::to_vec(self).expect("it has only fields that postcard knows");
         [&header, &stanza[..]].concat().into()
     }
 

@@ -141,7 +141,7 @@ impl LocalRouter {
         let is_reserved = self.modules.reserved_domains.contains(name);
         let is_offered = || self.extensions[index].is_offered(&self.modules, domain);
         let is_served = self.modules.serves(domain) && !is_reserved && is_offered();
-        Some((domain, self.extensions.get(index..=index)?)).filter(|_| is_served)
+        is_served.then_some((domain, self.extensions.get(index..=index)?))
     }
 
     /// Whether an IQ request to the server changes the account of its sender. If so, the home node

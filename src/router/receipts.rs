@@ -290,7 +290,7 @@ mod tests {
             ("ended", Receipt::Ended { ticket: 7, refusal: None }),
             ("mirrored", Receipt::Mirrored { envelope: 300 }),
         ] {
-            let encode = |receipt: &Receipt| postcard::to_stdvec(receipt).expect("plain");
+            let encode = |receipt: &Receipt| postcard::to_vec(receipt).expect("plain");
             wire_format
                 .check_codec(name, &receipt, encode, |bytes| postcard::from_bytes(bytes).ok());
         }

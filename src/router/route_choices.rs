@@ -71,7 +71,7 @@ impl Drop for RouteChoice<'_> {
             1 => Some(value.wrapping_add(IDLE_UNIT - 1)),
             _ => Some(value - 1),
         };
-        let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, end);
+        let _ = self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, end);
     }
 }
 

@@ -287,7 +287,7 @@ impl Credentials {
     /// keys. The result is empty if there are no SCRAM-SHA-512 keys.
     pub fn encode_sha512(&self) -> Vec<u8> {
         let Some(keys) = self.sha512.clone() else { return Vec::new() };
-        let encoded = postcard::to_stdvec(&Sha512Keys { password: self.fingerprint(), keys });
+        let encoded = postcard::to_vec(&Sha512Keys { password: self.fingerprint(), keys });
         encoded.expect("the keys have only fields that postcard knows")
     }
 

@@ -1,6 +1,6 @@
 //! One type for all hash functions that SCRAM can use.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
 use sha2::{Digest, Sha256, Sha512};
 
@@ -31,15 +31,15 @@ impl HashFunction {
         const ANY: &str = "HMAC takes a key of any length";
         match self {
             Self::Sha1 => {
-                let mac = <Hmac<Sha1> as Mac>::new_from_slice(key).expect(ANY);
+                let mac = Hmac::<Sha1>::new_from_slice(key).expect(ANY);
                 mac.chain_update(data).finalize().into_bytes().to_vec()
             }
             Self::Sha256 => {
-                let mac = <Hmac<Sha256> as Mac>::new_from_slice(key).expect(ANY);
+                let mac = Hmac::<Sha256>::new_from_slice(key).expect(ANY);
                 mac.chain_update(data).finalize().into_bytes().to_vec()
             }
             Self::Sha512 => {
-                let mac = <Hmac<Sha512> as Mac>::new_from_slice(key).expect(ANY);
+                let mac = Hmac::<Sha512>::new_from_slice(key).expect(ANY);
                 mac.chain_update(data).finalize().into_bytes().to_vec()
             }
         }

@@ -7,8 +7,6 @@
 
 use std::slice;
 
-use sha2::digest::consts::U64;
-use sha2::digest::generic_array::GenericArray;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::hash::HashFunction;
@@ -16,7 +14,7 @@ use crate::hash::HashFunction;
 /// The length in bytes of the blocks that SHA-1 and SHA-256 process.
 const BLOCK_BYTES: usize = 64;
 
-type Block = GenericArray<u8, U64>;
+type Block = [u8; BLOCK_BYTES];
 
 /// The initial hash value of SHA-1 (FIPS 180-4 §5.3.1).
 const SHA1_INITIAL: [u32; 5] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476, 0xc3d2_e1f0];
@@ -88,13 +86,19 @@ pub(super) fn sha1_and_sha256(
 
 impl SaltedPassword<5> {
     fn sha1(password: &[u8], salt: &[u8]) -> Self {
-        Self::new(HashFunction::Sha1, sha1::compress, SHA1_INITIAL, password, salt)
+        Self::new(HashFunction::Sha1, sha1::block_api::compress, SHA1_INITIAL, password, salt)
     }
 }
 
 impl SaltedPassword<8> {
     fn sha256(password: &[u8], salt: &[u8]) -> Self {
-        Self::new(HashFunction::Sha256, sha2::compress256, SHA256_INITIAL, password, salt)
+        Self::new(
+            HashFunction::Sha256,
+            sha2::block_api::compress256,
+            SHA256_INITIAL,
+            password,
+            salt,
+        )
     }
 }
 
@@ -113,8 +117,7 @@ impl<const WORDS: usize> SaltedPassword<WORDS> {
             (password.len() > BLOCK_BYTES).then(|| Zeroizing::new(hash.digest(password)));
         let key = short_key.as_ref().map_or(password, |key| key.as_slice());
         let after_key = |pad: u8| {
-            let (mut state, mut block) = (initial, Block::default());
-            block.fill(pad);
+            let (mut state, mut block) = (initial, [pad; BLOCK_BYTES]);
             block.iter_mut().zip(key).for_each(|(byte, key)| *byte ^= *key);
             compress(&mut state, slice::from_ref(&block));
             block.as_mut_slice().zeroize();
@@ -122,7 +125,7 @@ impl<const WORDS: usize> SaltedPassword<WORDS> {
         };
         let first = hash.hmac(password, &[salt, &1_u32.to_be_bytes()].concat());
         let first = Zeroizing::new(first);
-        let (mut block, mut result) = (Block::default(), [0; WORDS]);
+        let (mut block, mut result) = ([0; BLOCK_BYTES], [0; WORDS]);
         let padded = first.iter().chain(&[0x80]);
         block.iter_mut().zip(padded).for_each(|(byte, value)| *byte = *value);
         let message_bits = (BLOCK_BYTES + first.len()) as u64 * 8;

@@ -1,11 +1,8 @@
 //! What a node needs from its machine: files, the data directory and ports. A node that lacks any
 //! of them names all that it lacks, and never joins the cluster.
 
-use std::fs::TryLockError;
-
 use jabiru_cluster::driver;
 use jabiru_cluster::node::ClusterNode;
-use jabiru_host::fs::File;
 use jabiru_net::listener::Listener;
 use jabiru_store::engine::embedded::{EmbeddedStore, StoreOpenError};
 use jabiru_util::error_chain::error_chain;
@@ -86,8 +83,7 @@ async fn all_problems(config: &Config, first: ServerStartError) -> Vec<String> {
         errors.push(first);
     }
     let path = config.server.data_dir.join(STORE_FILE);
-    if File::open(&path).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
-    {
+    if EmbeddedStore::is_in_use(&path) {
         errors.push(StoreOpenError::InUse { path }.into());
     }
     errors.extend(check_socket_is_free(&config.admin.socket).await.err());

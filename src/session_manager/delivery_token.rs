@@ -534,7 +534,7 @@ impl SharedToken {
     /// Adds one to `awaited_events`. Returns `false`, and does nothing, if that count has already reached 0.
     fn await_further_event(&self) -> bool {
         let one_more = |count: u8| (count > 0).then(|| count + 1);
-        self.awaited_events.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok()
+        self.awaited_events.try_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok()
     }
 
     fn note_archived(&self) {

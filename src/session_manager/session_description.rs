@@ -63,10 +63,10 @@ impl SessionDescription {
 
     /// Encodes the description for a backup node. `None` if it is too large.
     pub fn encode(&self) -> Option<Bytes> {
-        let mut bytes = postcard::to_stdvec(self).ok()?;
+        let mut bytes = postcard::to_vec(self).ok()?;
         let has_merged = self.facts.has_merged();
         if has_merged || self.numbering != StanzaNumbering::default() {
-            bytes.extend(postcard::to_stdvec(&self.numbering).ok()?);
+            bytes.extend(postcard::to_vec(&self.numbering).ok()?);
         }
         if has_merged {
             bytes.push(MERGED);

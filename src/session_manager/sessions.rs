@@ -28,7 +28,7 @@ use jabiru_util::{debug, info};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use smallvec::{SmallVec, smallvec};
 
 use crate::config::{Config, ConflictPolicy};

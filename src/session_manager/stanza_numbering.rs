@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn numbering_keeps_its_wire_format() {
         let numbering = StanzaNumbering { offset: 2, uncertain: vec![300], counts_content: true };
-        let bytes = postcard::to_stdvec(&numbering).expect("plain");
+        let bytes = postcard::to_vec(&numbering).expect("plain");
         let mut wire_format = WireFormatTest::load("session_manager", "numbering of stanzas");
         wire_format.check_encoding("an offset and a stanza", &bytes);
         wire_format.finish();

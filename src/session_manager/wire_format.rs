@@ -25,7 +25,7 @@ pub(crate) fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(
     name: &str,
     value: &T,
 ) {
-    let encode = |value: &T| postcard::to_stdvec(value).expect("plain");
+    let encode = |value: &T| postcard::to_vec(value).expect("plain");
     wire_format.check_codec(name, value, encode, |bytes| postcard::from_bytes(bytes).ok());
 }
 

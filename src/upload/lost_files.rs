@@ -66,7 +66,7 @@ impl LostFiles {
 }
 
 fn encode(files: &BTreeSet<FileId>) -> Vec<u8> {
-    postcard::to_stdvec(files).expect("postcard can encode all fields")
+    postcard::to_vec(files).expect("postcard can encode all fields")
 }
 
 #[cfg(test)]

@@ -175,7 +175,7 @@ impl FileId {
 /// [`FilePurpose::stamp`]). `nonce` is a random number.
 pub(super) fn seal(secret: &[u8], stamp: u64, size: u64, media_type: &str, nonce: u32) -> String {
     let claim = UploadSlotClaim { stamp, size, media_type, nonce };
-    let claim = postcard::to_stdvec(&claim).expect("postcard can serialize all its fields");
+    let claim = postcard::to_vec(&claim).expect("postcard can serialize all its fields");
     URL_SAFE_NO_PAD.encode([&authentication_code(secret, &claim)[..], &claim].concat())
 }
 

@@ -78,7 +78,7 @@ fn new_certificate_invalidates_tickets() {
     nodes.list[0].start();
     nodes.account("romeo", "r0m30");
     let node = &nodes.list[0];
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = jabiru_net::crypto::provider();
     let client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

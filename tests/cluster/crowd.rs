@@ -87,7 +87,7 @@ impl ChatClients {
     pub(crate) fn connect(count: usize, port: u16, ca: &Path) -> ChatClients {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).expect("PEM")).expect("an authority");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = jabiru_net::crypto::provider();
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

@@ -6,6 +6,7 @@ use std::time::Instant;
 use jabiru_host::fs;
 use jabiru_host::net::blocking::{TcpListener, TcpStream};
 use jabiru_simulator::simulated;
+use jabiru_store::engine::embedded::EmbeddedStore;
 
 use crate::drain::run_command;
 use crate::support::raw::Raw;
@@ -148,9 +149,9 @@ fn node_leaves_and_joins_again() {
             });
         }
     });
-    let store = fs::File::open(nodes.list[2].folder.join("data/store.redb")).expect("its store");
-    store.try_lock().expect("the store is unlocked when the command returns");
-    drop(store);
+    let store = nodes.list[2].folder.join("data/store.redb");
+    assert!(store.exists());
+    assert!(!EmbeddedStore::is_in_use(&store), "the store is unlocked when the command returns");
     assert_eq!(nodes.list[2].wait(), Some(0), "the node exits cleanly");
     nodes.wait_until_all_agree();
     assert_eq!(states(&nodes, 0), ["n0 serving", "n1 serving", "n2 removed"]);

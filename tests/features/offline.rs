@@ -56,9 +56,9 @@ fn offline_messages_arrive_once_and_in_order_on_any_node() {
         nodes.account(user, "secret");
     }
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
-    for at in 0..3 {
+    for (at, node) in nodes.list.iter().enumerate() {
         send_numbered(&mut romeo, &format!("j{at}@localhost"), 0, COUNT);
-        let mut juliet = log_in(&nodes.list[at], &format!("j{at}"), "balcony");
+        let mut juliet = log_in(node, &format!("j{at}"), "balcony");
         // now some messages are stored, and some are in transit
         juliet.send(b"<presence/>");
         let received = read_all(&mut juliet, COUNT);

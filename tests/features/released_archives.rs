@@ -62,7 +62,7 @@ fn forget_addresses(node: &Node) {
     for (key, stored) in store.scan(&[9], b"", 9).expect("the table of nodes") {
         let mut row = DurableRow::decode(&stored).expect("a row");
         let known: NodeRow = postcard::from_bytes(&row.value.expect("a node")).expect("a node");
-        let value = postcard::to_stdvec(&NodeRow { address: String::new(), ..known });
+        let value = postcard::to_vec(&NodeRow { address: String::new(), ..known });
         row.value = Some(value.expect("a node").into());
         store.write(&[StoreWrite::Put(key, row.encode())]).expect("writable");
     }

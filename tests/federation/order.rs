@@ -4,7 +4,7 @@
 use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, start};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_simulator::{network, seed, simulated};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::chat_api::{send_with_key, text};

@@ -97,8 +97,8 @@ fn healthy_cluster_is_quiet_from_its_start_to_its_stop() {
     }
 
     // three servers from nothing
-    for at in 0..3 {
-        nodes.list[at].start();
+    for node in &mut nodes.list[..3] {
+        node.start();
         take_time();
     }
     wait_until_well(&nodes);

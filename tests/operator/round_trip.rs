@@ -9,7 +9,7 @@ use jabiru_host::fs;
 use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::import::import;
 use crate::import_whole::ask;

@@ -58,7 +58,7 @@ pub fn secured(
     tcp.write_all(format!("<proceed xmlns='{TLS}'/>").as_bytes()).expect("written");
     let chain = read_pem_chain::<CertificateDer>(folder.join("cert.pem"));
     let key = read_pem::<PrivateKeyDer>(folder.join("key.pem"));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = jabiru_net::crypto::provider();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

@@ -74,7 +74,7 @@ impl Initiator {
 
     pub fn over(self, folder: Option<&Path>, alpn: &[&[u8]]) -> Initiator {
         let Initiator::Plain(tcp) = self else { panic!("the connection already uses TLS") };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = jabiru_net::crypto::provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

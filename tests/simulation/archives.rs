@@ -19,7 +19,7 @@ use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::events::{ReadAction, ReplicationAction, ReplicationEvent};

@@ -19,7 +19,7 @@ use jabiru_cluster::replicated::{
 };
 use jabiru_util::account_queues::AccountQueues;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! Simulation runs: which faults happen, and when. They are drawn from the seed, and end before the
 //! run does.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::checks::{self, GOODBYE_DETECTION_MAX, KILL_DETECTION_MAX};

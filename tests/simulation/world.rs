@@ -16,7 +16,7 @@ use jabiru_cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, No
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::support::moment::Moment;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::checks::Record;
 use crate::events::{Event, Events, MILLISECOND, Slot, Time, link_of};
@@ -518,11 +518,11 @@ impl World {
     /// Delivers what connections hold back, at once or soon.
     pub fn wake_connections(&mut self) {
         for (id, connection) in &self.network.connections {
-            for end in 0..2 {
-                let count = connection.pipes[end].frames.len() + 1;
+            for (end, pipe) in connection.pipes.iter().enumerate() {
+                let count = pipe.frames.len() + 1;
                 for number in 0..count {
                     let at = self.now + number as u64;
-                    let last = connection.pipes[end].frames.back().map_or(at, |(last, _)| *last);
+                    let last = pipe.frames.back().map_or(at, |(last, _)| *last);
                     self.events.schedule(at.max(last), Event::Arrive(*id, end));
                 }
             }

@@ -34,7 +34,7 @@ pub fn config(
     let mut roots = RootCertStore::empty();
     let ca = super::tls().join("ca.pem");
     roots.add(read_pem::<CertificateDer>(ca)).expect("an authority");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = jabiru_net::crypto::provider();
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .expect("versions")

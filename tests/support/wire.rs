@@ -40,7 +40,7 @@ pub fn trust_in(authority: &Path) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let authority = read_pem::<CertificateDer>(authority);
     roots.add(authority).expect("an authority");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = jabiru_net::crypto::provider();
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")
@@ -51,7 +51,7 @@ pub fn trust_in(authority: &Path) -> TlsConnector {
 
 /// Accepts any certificate.
 pub fn trust_any() -> TlsConnector {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = jabiru_net::crypto::provider();
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

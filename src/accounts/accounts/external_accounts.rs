@@ -150,8 +150,8 @@ impl ExternalAccountRow {
 
     fn encode(&self) -> Vec<u8> {
         let encoded = match self.stamp {
-            Some(_) => postcard::to_stdvec(&(self, self.stamp)),
-            None => postcard::to_stdvec(self),
+            Some(_) => postcard::to_vec(&(self, self.stamp)),
+            None => postcard::to_vec(self),
         };
         encoded.expect("it has only fields that postcard knows")
     }

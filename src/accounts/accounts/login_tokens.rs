@@ -23,7 +23,7 @@ use jabiru_util::compact::CompactSort;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
-use rand::TryRngCore;
+use rand::TryRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -134,9 +134,9 @@ impl DeviceTokens {
 
     fn encode(&self) -> Vec<u8> {
         let encoded = if self.replaced.is_empty() {
-            postcard::to_stdvec(self)
+            postcard::to_vec(self)
         } else {
-            postcard::to_stdvec(&(self, &self.replaced))
+            postcard::to_vec(&(self, &self.replaced))
         };
         encoded.expect("a token has only fields that postcard knows")
     }
@@ -216,7 +216,7 @@ impl LoginToken {
         lifetime: Duration,
     ) -> Option<Self> {
         let mut random = [0; TOKEN_BYTES];
-        rand::rngs::OsRng.try_fill_bytes(&mut random).ok()?;
+        rand::rngs::SysRng.try_fill_bytes(&mut random).ok()?;
         Some(Self {
             secret: URL_SAFE_NO_PAD.encode(random),
             mechanism,

@@ -88,7 +88,7 @@ impl AccountStore {
 }
 
 fn encode(identity: &TokenIdentity) -> Vec<u8> {
-    postcard::to_stdvec(identity).expect("it has only fields that postcard knows")
+    postcard::to_vec(identity).expect("it has only fields that postcard knows")
 }
 
 /// `None` if the row is damaged. It then matches no token.

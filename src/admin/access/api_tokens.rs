@@ -24,7 +24,7 @@ use jabiru_util::compact::CompactCollect;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::Domain;
-use rand::TryRngCore;
+use rand::TryRng;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
@@ -164,7 +164,7 @@ impl StoredApiToken {
     }
 
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        postcard::to_vec(self).expect("it has only fields that postcard knows")
     }
 }
 
@@ -239,7 +239,7 @@ async fn add(admin: &Admin, token: NewToken) -> ActionResult {
     // expired tokens stay in the list until new tokens need their space
     let is_full = valid.len() + expired.len() >= TOKENS_MAX;
     let mut random = [0; ID_BYTES + SECRET_BYTES];
-    let drawn = rand::rngs::OsRng.try_fill_bytes(&mut random);
+    let drawn = rand::rngs::SysRng.try_fill_bytes(&mut random);
     drawn.map_err(|error| ActionError::Unable(format!("no random bytes: {error}")))?;
     let (id, secret) = random.split_at(ID_BYTES);
     let id = HEXLOWER.encode(id);

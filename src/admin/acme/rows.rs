@@ -89,7 +89,7 @@ pub(super) trait AcmeRow: Serialize + for<'a> Deserialize<'a> {
 
     /// Encodes the row.
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        postcard::to_vec(self).expect("it has only fields that postcard knows")
     }
 
     /// The key of the row about `domain`.
@@ -221,7 +221,7 @@ mod tests {
         wire_format.check_codec("an attempt", &attempt, OrderAttempt::encode, OrderAttempt::decode);
         let (name, token) = ("im.example".to_owned(), "token".to_owned());
         let challenges = vec![AcmeChallenge { name, token, answer: "token.thumbprint".into() }];
-        let written = |all: &Vec<AcmeChallenge>| postcard::to_stdvec(all).expect("texts");
+        let written = |all: &Vec<AcmeChallenge>| postcard::to_vec(all).expect("texts");
         let read = |bytes: &[u8]| postcard::take_from_bytes(bytes).ok().map(|(all, _)| all);
         wire_format.check_codec("challenges", &challenges, written, read);
         wire_format.finish();

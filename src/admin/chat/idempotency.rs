@@ -35,7 +35,7 @@ const SEND_ONCE: Service<KeyedMessage, Outcome> =
 /// A byte at the end stands for [`Message::is_outsider`].
 const KEYED_MESSAGE: Codec<KeyedMessage> = Codec {
     encode: |keyed| {
-        let mut bytes = postcard::to_stdvec(keyed).expect("a message can be encoded");
+        let mut bytes = postcard::to_vec(keyed).expect("a message can be encoded");
         bytes.extend(keyed.message.is_outsider.then_some(1));
         bytes.into()
     },
@@ -217,7 +217,7 @@ mod tests {
             is_outsider: true,
         };
         let keyed = KeyedMessage { key: "k".into(), request: vec![9], message };
-        assert_eq!(postcard::to_stdvec(&keyed).unwrap(), [1, b'k', 1, 9, 1, b'm', 1, b'b', 3, 1]);
+        assert_eq!(postcard::to_vec(&keyed).unwrap(), [1, b'k', 1, 9, 1, b'm', 1, b'b', 3, 1]);
         let bytes = (KEYED_MESSAGE.encode)(&keyed);
         let mut wire_format = WireFormatTest::load("admin", "keyed messages");
         wire_format.check_encoding("of an outsider", &bytes);

@@ -90,7 +90,7 @@ pub(super) fn index_rows(owner: &BareJid, messages: &mut [ArchiveEntry]) -> Vec<
         }
         let first = entries.first().map_or(0, |entry| entry.distance);
         let key = [last.to_be_bytes(), first.to_be_bytes()].concat();
-        let value = postcard::to_stdvec(&entries).expect("it has only fields that postcard knows");
+        let value = postcard::to_vec(&entries).expect("it has only fields that postcard knows");
         INDEX.put(owner.as_str(), &key, &value.into())
     };
     indexed.chunks(ROW_MESSAGES_MAX).map(row).collect()

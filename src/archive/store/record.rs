@@ -168,7 +168,9 @@ impl LoggedMessage {
         let flag = if self.keeps_place { KEEPS_PLACE } else { 0 };
         let value = encode_logged(self.incarnation | flag, &self.record);
         match &self.restored_below {
-            Some(mark) => postcard::to_io(mark, value).expect("a number can be written"),
+            Some(mark) => {
+                postcard::serialize_with_flavor(mark, value).expect("a number can be written")
+            }
             None => value,
         }
     }
@@ -248,8 +250,8 @@ impl ArchiveRecord {
 
     fn append_to(&self, value: Vec<u8>) -> Vec<u8> {
         let value = match &self.imported_id {
-            Some(id) => postcard::to_io(&(self, id), value),
-            None => postcard::to_io(self, value),
+            Some(id) => postcard::serialize_with_flavor(&(self, id), value),
+            None => postcard::serialize_with_flavor(self, value),
         };
         value.expect("it has only fields that postcard knows")
     }
@@ -421,7 +423,7 @@ mod tests {
             let (always, never) = (vec!["a@b".into()], vec!["c@d".into(), "e".into()]);
             let preferences = ArchivePreferences { default, always, never };
             let encode =
-                |preferences: &ArchivePreferences| postcard::to_stdvec(preferences).expect("plain");
+                |preferences: &ArchivePreferences| postcard::to_vec(preferences).expect("plain");
             let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
             wire_format.check_codec(&format!("wishes: {word}"), &preferences, encode, decode);
         }

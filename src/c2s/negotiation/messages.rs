@@ -14,13 +14,13 @@ use jabiru_xmpp::namespaces::{
     BIND, CLIENT, INVITE_FEATURE, INVITE_FEATURE_OLD, REGISTER_FEATURE, SASL, SASL_CHANNEL_BINDING,
     SESSION, STREAM, STREAM_MANAGEMENT, TLS,
 };
-use rand::RngCore;
+use rand::Rng;
 
 use crate::negotiation::{ClientChannel, ClientStreamSettings, sasl2, upgrade};
 
 /// Builds the server's stream header. Each header gets a new stream id of 128 random bits, so ids
 /// are unique across the cluster (RFC 6120 §4.7.3).
-pub fn header(from: &str, to: Option<&str>, random: &mut dyn RngCore) -> Bytes {
+pub fn header(from: &str, to: Option<&str>, random: &mut dyn Rng) -> Bytes {
     write_header(&[
         ("xmlns", Some(CLIENT)),
         ("xmlns:stream", Some(STREAM)),

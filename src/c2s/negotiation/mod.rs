@@ -30,7 +30,7 @@ use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_xml::head::{Header, Raw};
 use jabiru_xmpp::error::{StanzaError, StreamError};
 use jabiru_xmpp::jid::{BareJid, Domain, FullJid};
-use rand::RngCore;
+use rand::Rng;
 use zeroize::Zeroizing;
 
 /// The error text for a client whose account or password has changed between authentication and binding.
@@ -406,7 +406,7 @@ impl ClientStreamMachine {
     pub fn handle(
         &mut self,
         event: ClientStreamEvent<'_>,
-        random: &mut dyn RngCore,
+        random: &mut dyn Rng,
         out: &mut Vec<ClientStreamAction>,
     ) {
         if let Err(error) = domain_settings::follow(&mut self.settings, &event) {
@@ -426,7 +426,7 @@ impl ClientStreamMachine {
     /// Ends the stream for a reason that the caller has detected, such as invalid XML or a timeout.
     /// Returns the serialised stream error for the caller to write. If the server has not sent its
     /// stream header yet, a header precedes the error (RFC 6120 §4.9.1.2).
-    pub fn fail(&mut self, error: StreamError, random: &mut dyn RngCore) -> Bytes {
+    pub fn fail(&mut self, error: StreamError, random: &mut dyn Rng) -> Bytes {
         let state = std::mem::replace(&mut self.state, states::State::Over);
         if state.has_header() {
             return error.last_words();

@@ -11,7 +11,7 @@ use jabiru_xmpp::jid::{BareJid, Domain, FullJid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{BIND, CLIENT, COMPRESS, SASL, STREAM_MANAGEMENT, TLS};
 use jabiru_xmpp::stanza::{ReadError, Stanza};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::negotiation::authentication::{AttemptedAccount, ExpectAuth};
 use crate::negotiation::header::{self, ClientHeader};
@@ -32,7 +32,7 @@ const BIND_ATTEMPTS_MAX: u32 = 10;
 /// the actions for the caller.
 pub struct ClientStreamContext<'a> {
     pub(super) settings: &'a ClientStreamSettings,
-    pub(super) random: &'a mut dyn RngCore,
+    pub(super) random: &'a mut dyn Rng,
     pub(super) actions: &'a mut Vec<ClientStreamAction>,
 }
 

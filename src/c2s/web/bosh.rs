@@ -419,7 +419,7 @@ mod tests {
     use super::*;
 
     fn write<T: serde::Serialize>(value: &T) -> Vec<u8> {
-        postcard::to_stdvec(value).expect("postcard knows all fields")
+        postcard::to_vec(value).expect("postcard knows all fields")
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use jabiru_host::net::TcpStream;
 use jabiru_net::peer_tls::AnyCertificateVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -47,7 +46,7 @@ impl MeshTls {
         let certified = rcgen::generate_simple_self_signed(vec![CLUSTER_NAME.to_owned()])?;
         let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der())
             .map_err(|error| anyhow::anyhow!(error))?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = jabiru_net::crypto::provider();
         let only_13 = &[&rustls::version::TLS13];
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(only_13)?

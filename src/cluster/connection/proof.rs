@@ -9,7 +9,7 @@
 
 use std::io;
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -221,8 +221,7 @@ impl HandshakeProof {
 }
 
 fn mac(key: &[u8; 32], role: HandshakeRole, exporter: &[u8; 32], message: &[u8]) -> Hmac<Sha256> {
-    let mut mac =
-        <Hmac<Sha256> as Mac>::new_from_slice(key).expect("HMAC takes keys of any length");
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes keys of any length");
     mac.update(&[role as u8]);
     mac.update(exporter);
     mac.update(message);

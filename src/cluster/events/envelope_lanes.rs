@@ -112,7 +112,7 @@ mod tests {
 
     use parking_lot::Mutex;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::config::core_settings::CoreSettings;
@@ -144,7 +144,7 @@ mod tests {
                 continue;
             }
             let flow = if kind == 1 { NO_FLOW } else { kind % 11 };
-            let body = Bytes::from(postcard::to_stdvec(&(flow, number)).expect("plain"));
+            let body = Bytes::from(postcard::to_vec(&(flow, number)).expect("plain"));
             let ack_duty = AckDuty::new(Arc::clone(&cluster), from, number.into(), body.clone());
             cluster.events.send(ClusterEvent::Delivery { from, body, ack_duty });
         }

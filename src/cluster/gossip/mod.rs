@@ -181,7 +181,7 @@ impl Gossip {
         }
         let mut random = rand::rng();
         first.shuffle(&mut random);
-        let others = others.choose_multiple(&mut random, OTHERS_ASKED);
+        let others = others.sample(&mut random, OTHERS_ASKED);
         for address in first.iter().take(DOUBTFUL_ASKED_MAX).chain(others) {
             self.contact(*address);
         }

@@ -94,7 +94,7 @@ pub(super) fn encode_with_fork<S: ReplicatedState>(
 }
 
 fn encode_with_suffix(value: &impl Serialize, suffix: &[u8]) -> Bytes {
-    let mut bytes = postcard::to_stdvec(value).expect("it has only fields that postcard knows");
+    let mut bytes = postcard::to_vec(value).expect("it has only fields that postcard knows");
     bytes.extend_from_slice(suffix);
     bytes.into()
 }

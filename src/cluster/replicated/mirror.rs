@@ -336,12 +336,12 @@ impl<S: MirroredState> MirrorLink<S> {
         // `STEP_BYTES` leaves room for the headers
         let mut batch = Vec::with_capacity(prefix.len() + bytes);
         batch.extend_from_slice(prefix);
-        batch = append(batch, &(self.epoch, number));
+        append(&mut batch, &(self.epoch, number));
         let mut previous = Bytes::new();
         for (key, change, payload) in steps {
             let (start, end) = common_parts(&previous, &payload);
             let middle = &payload[start..payload.len() - end];
-            batch = append(batch, &(key, change, start, end, middle.len()));
+            append(&mut batch, &(key, change, start, end, middle.len()));
             batch.extend_from_slice(middle);
             if !payload.is_empty() {
                 previous = payload;
@@ -408,14 +408,14 @@ impl<S: MirroredState> MirrorLink<S> {
     }
 }
 
-fn append(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, bytes).expect("it has only fields that postcard knows")
+fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
+    postcard::to_extend(value, bytes).expect("it has only fields that postcard knows");
 }
 
 /// The lengths of the common beginning and of the common end, which do not overlap.
 fn common_parts(one: &[u8], other: &[u8]) -> (usize, usize) {
     const WORD: usize = 8;
-    let words = one.chunks_exact(WORD).zip(other.chunks_exact(WORD));
+    let words = one.as_chunks::<WORD>().0.iter().zip(other.as_chunks::<WORD>().0);
     let start = WORD * words.take_while(|(one, other)| one == other).count();
     let words = one[start..].rchunks_exact(WORD).zip(other[start..].rchunks_exact(WORD));
     (start, WORD * words.take_while(|(one, other)| one == other).count())

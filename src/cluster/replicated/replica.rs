@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use postcard::experimental::serialized_size;
+use postcard::serialized_size;
 use serde::Serialize;
 use tokio::time::Instant;
 

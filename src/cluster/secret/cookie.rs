@@ -11,7 +11,7 @@ use hkdf::Hkdf;
 use jabiru_host::fs;
 use jabiru_net::secret_file::read_secret_text;
 use jabiru_util::shell::{shell_operand, shell_word};
-use rand::TryRngCore;
+use rand::TryRng;
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
@@ -87,7 +87,7 @@ impl Cookie {
     /// If the kernel provides no random bytes.
     pub fn generate() -> io::Result<Self> {
         let mut bytes = Zeroizing::new([0; GENERATED_BYTES]);
-        rand::rngs::OsRng.try_fill_bytes(&mut *bytes).map_err(io::Error::other)?;
+        rand::rngs::SysRng.try_fill_bytes(&mut *bytes).map_err(io::Error::other)?;
         Ok(Self(Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes).into_bytes())))
     }
 

@@ -141,7 +141,7 @@ impl Keyring {
     pub fn seal(&self, context: &str, secret: &[u8]) -> Option<Vec<u8>> {
         let nonce: [u8; NONCE_BYTES] = rand::random();
         let secret = Payload { msg: secret, aad: context.as_bytes() };
-        let sealed = self.keys().secrets.first()?.encrypt(XNonce::from_slice(&nonce), secret);
+        let sealed = self.keys().secrets.first()?.encrypt(&XNonce::from(nonce), secret);
         Some([&nonce[..], &sealed.ok()?].concat())
     }
 
@@ -149,10 +149,10 @@ impl Keyring {
     /// secret is damaged, if `context` does not match, or if this node does not have the cookie
     /// that was used.
     pub fn open(&self, context: &str, sealed: &[u8]) -> Option<OpenedSecret> {
-        let (nonce, sealed) = sealed.split_at_checked(NONCE_BYTES)?;
+        let (nonce, sealed) = sealed.split_first_chunk::<NONCE_BYTES>()?;
         self.keys().secrets.iter().enumerate().find_map(|(index, cipher)| {
             let sealed = Payload { msg: sealed, aad: context.as_bytes() };
-            let secret = cipher.decrypt(XNonce::from_slice(nonce), sealed).ok()?;
+            let secret = cipher.decrypt(&XNonce::from(*nonce), sealed).ok()?;
             Some(OpenedSecret { secret: Zeroizing::new(secret), is_old: index > 0 })
         })
     }

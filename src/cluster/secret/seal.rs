@@ -184,8 +184,8 @@ impl ReplayWindow {
 fn nonce(sender: NodeId, counter: u64) -> XNonce {
     let mut nonce = XNonce::default();
     let numbers = [sender.generation, sender.random, counter];
-    for (part, number) in nonce.chunks_exact_mut(8).zip(numbers) {
-        part.copy_from_slice(&number.to_be_bytes());
+    for (part, number) in nonce.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *part = number.to_be_bytes();
     }
     nonce
 }

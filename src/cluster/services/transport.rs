@@ -504,7 +504,7 @@ impl Caller {
         } else if refusal == Refusal::TooLong {
             self.send(TOO_LONG_CHANNEL, empty);
         } else {
-            let body = postcard::to_stdvec(&refusal).expect("postcard can encode a variant").into();
+            let body = postcard::to_vec(&refusal).expect("postcard can encode a variant").into();
             self.send(REFUSAL_CHANNEL, Message { body, ..empty });
         }
     }

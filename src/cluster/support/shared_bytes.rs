@@ -56,7 +56,7 @@ fn copy_to_array<const N: usize>(bytes: &[u8]) -> Bytes {
 /// If postcard cannot encode the type.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut buffer = take_buffer();
-    postcard::to_io(value, &mut buffer).expect("postcard can encode all fields");
+    postcard::to_extend(value, &mut buffer).expect("postcard can encode all fields");
     finish(buffer)
 }
 
@@ -91,7 +91,7 @@ mod tests {
         for length in (0..=text.len()).rev() {
             let bytes = copy(&text[..length]);
             assert_eq!(bytes, text[..length]);
-            assert_eq!(encode(&bytes), postcard::to_stdvec(&bytes).unwrap());
+            assert_eq!(encode(&bytes), postcard::to_vec(&bytes).unwrap());
         }
     }
 }

@@ -187,9 +187,9 @@ impl BlockRow {
 
     fn encode(&self) -> Vec<u8> {
         const SERIALIZABLE: &str = "it has only fields that postcard knows";
-        let mut row = postcard::to_stdvec(self).expect(SERIALIZABLE);
+        let mut row = postcard::to_vec(self).expect(SERIALIZABLE);
         if let Some(until) = self.until {
-            row.extend(postcard::to_stdvec(&until).expect(SERIALIZABLE));
+            row.extend(postcard::to_vec(&until).expect(SERIALIZABLE));
         }
         row
     }

@@ -166,7 +166,7 @@ mod tests {
             "a key",
             &CONTACTED.remove("romeo@example.org", &jid("nurse@example.net")).stored_key()[1..],
         );
-        let encode = |time: &u64| postcard::to_stdvec(time).expect("a number");
+        let encode = |time: &u64| postcard::to_vec(time).expect("a number");
         wire_format
             .check_codec("a time", &1_790_000_000, encode, |row| postcard::from_bytes(row).ok());
         wire_format.finish();

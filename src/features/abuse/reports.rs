@@ -133,7 +133,7 @@ impl AbuseReport {
     }
 
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        postcard::to_vec(self).expect("it has only fields that postcard knows")
     }
 }
 

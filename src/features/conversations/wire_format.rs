@@ -78,7 +78,7 @@ fn services_keep_their_format() {
     wire_format
         .check_encoding("a clearing", &super::clearing::CLEAR_ROOMS.sample(&bare("a@im"), &Ok(())));
     let others = ([ReadChange::All, ReadChange::Unread], Destination::Nowhere, NamedMessage::Read);
-    wire_format.check_encoding("other variants", &postcard::to_stdvec(&others).expect("bytes"));
+    wire_format.check_encoding("other variants", &postcard::to_vec(&others).expect("bytes"));
     let errors = [
         ConversationError::NoArchives,
         ConversationError::OlderNodes,
@@ -88,7 +88,7 @@ fn services_keep_their_format() {
         ConversationError::PositionRefused("x".into()),
         ConversationError::Unable("y".into()),
     ];
-    wire_format.check_encoding("the errors", &postcard::to_stdvec(&errors).expect("bytes"));
+    wire_format.check_encoding("the errors", &postcard::to_vec(&errors).expect("bytes"));
 
     let question = RoomQuestion {
         room: bare("r@c"),

@@ -77,7 +77,7 @@ impl RegistrationRow {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut row = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        let mut row = postcard::to_vec(self).expect("it has only fields that postcard knows");
         row.extend(self.credentials.iter().flat_map(Credentials::encode_sha512));
         row
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use data_encoding::HEXLOWER;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_util::unix_time::system_time;
-use rand::TryRngCore;
+use rand::TryRng;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
@@ -70,7 +70,7 @@ impl InvitationToken {
     /// Generates a random token. Returns `None` if the operating system provides no random bytes.
     pub(super) fn new() -> Option<Self> {
         let mut random = Zeroizing::new([0; TOKEN_CHARACTERS]);
-        rand::rngs::OsRng.try_fill_bytes(&mut *random).ok()?;
+        rand::rngs::SysRng.try_fill_bytes(&mut *random).ok()?;
         Some(Self::of_bytes(&*random))
     }
 
@@ -157,7 +157,7 @@ impl Invitation {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut row = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        let mut row = postcard::to_vec(self).expect("it has only fields that postcard knows");
         row.extend(self.is_for_user.then_some(1));
         row
     }

@@ -101,7 +101,7 @@ impl InvitationUse {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut used = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        let mut used = postcard::to_vec(self).expect("it has only fields that postcard knows");
         used.extend(self.credentials.iter().flat_map(Credentials::encode_sha512));
         used
     }

@@ -32,7 +32,7 @@ pub(super) enum Redemption {
 
 /// The encoding of `Credentials` leaves out the keys for SCRAM-SHA-512, so they are appended.
 fn encode(request: &(LinkProof, Credentials)) -> Bytes {
-    let body = postcard::to_stdvec(request).expect("it has only fields that postcard knows");
+    let body = postcard::to_vec(request).expect("it has only fields that postcard knows");
     [body, request.1.encode_sha512()].concat().into()
 }
 
@@ -109,7 +109,7 @@ mod tests {
         let read = |body: &[u8]| decode(body.to_vec().into());
         wire_format.check_codec("a request", &request, |request| encode(request).to_vec(), read);
         let answers = [Redemption::Done, Redemption::Refused, Redemption::Unable];
-        wire_format.check_encoding("the answers", &postcard::to_stdvec(&answers).expect("bytes"));
+        wire_format.check_encoding("the answers", &postcard::to_vec(&answers).expect("bytes"));
         wire_format.finish();
     }
 }

@@ -266,7 +266,7 @@ impl GroupSnapshot {
             let members: Vec<&BareJid> = class.members.iter().map(|member| &member.jid).collect();
             (&class.groups, members)
         });
-        stable_hash(&postcard::to_stdvec(&(groups, Vec::from_iter(classes))).unwrap_or_default())
+        stable_hash(&postcard::to_vec(&(groups, Vec::from_iter(classes))).unwrap_or_default())
     }
 
     /// The groups as an account sees them. `None` if the account is in no group.

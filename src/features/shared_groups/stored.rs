@@ -333,7 +333,7 @@ fn decode_row(groups: &mut GroupDefinitions, key: &[u8], row: &[u8]) -> Option<(
 }
 
 fn encode(row: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(row).expect("it has only fields that postcard knows")
+    postcard::to_vec(row).expect("it has only fields that postcard knows")
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ mod tests {
         let change = SessionChange { jid: "j".into(), bound: 3, start: Some(4), millis: 5 };
         let events = vec![Report::Event(event), Report::Session(change)];
         let expected = [&[1, b'p', 2, 0][..], &bytes, &[1, 1, b'j', 3, 1, 4, 5]].concat();
-        assert_eq!(postcard::to_stdvec(&Append { part: "p".into(), events }).unwrap(), expected);
+        assert_eq!(postcard::to_vec(&Append { part: "p".into(), events }).unwrap(), expected);
         assert_eq!(webhook_of(&part_name("crm", 3)), "crm");
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue};
 use jabiru_net::http_client::{HttpClient, Method, Request};
 use jabiru_net::secret_file::SecretFile;

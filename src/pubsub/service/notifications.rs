@@ -72,7 +72,7 @@ pub(super) async fn send(
                     deliver(router, content, None);
                     router.adoption.backups.forward_when_mirrored(token.share());
                 } else {
-                    let content = postcard::to_stdvec(&content).expect("postcard knows its fields");
+                    let content = postcard::to_vec(&content).expect("postcard knows its fields");
                     let header = EnvelopeHeader::new(EnvelopeCommand::Notifications, 1);
                     router.send_envelope(node, header.pack(&content.into()), token.share());
                 }
@@ -130,7 +130,7 @@ fn with_stamps(content: &Bytes) -> Option<Bytes> {
     for (event, _) in &mut content.events {
         *event = stamped_event(event, Stanza::parse_start_tag(event).ok()?.from?.domain());
     }
-    postcard::to_stdvec(&content).ok().map(Bytes::from)
+    postcard::to_vec(&content).ok().map(Bytes::from)
 }
 
 fn deliver(router: &Router, content: Notifications, adopted: Option<Adopted<'_>>) {
@@ -209,7 +209,7 @@ mod tests {
         let events = vec![(Bytes::from_static(b"<message/>"), DedupId::from_bits(300))];
         let subscribers = vec![Jid::parse("a@b").expect("an address")];
         let content = Notifications { events, subscribers, is_first: true };
-        wire_format.check_encoding("content", &postcard::to_stdvec(&content).expect("plain"));
+        wire_format.check_encoding("content", &postcard::to_vec(&content).expect("plain"));
         wire_format.finish();
     }
 }

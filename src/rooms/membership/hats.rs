@@ -89,7 +89,7 @@ fn table<const N: usize>(title: &str, vars: [&str; N], rows: Vec<[&str; N]>) -> 
 impl RowCache {
     /// A hash of all hats, as a field for service discovery. It lets clients notice changes.
     pub(crate) fn hats_field(&self) -> Option<Field> {
-        let hats = postcard::to_stdvec(&self.hats).ok().filter(|_| !self.hats.is_empty())?;
+        let hats = postcard::to_vec(&self.hats).ok().filter(|_| !self.hats.is_empty())?;
         Some(Field::text("hats#hash", format!("{:016x}", stable_hash(&hats))))
     }
 }

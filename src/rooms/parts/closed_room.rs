@@ -49,7 +49,7 @@ impl ClosedRoom {
     pub fn encode(&self) -> Vec<u8> {
         let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
         let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();
-        let closed = postcard::to_stdvec(self).expect("postcard can serialize all its fields");
+        let closed = postcard::to_vec(self).expect("postcard can serialize all its fields");
         [empty_row, closed].concat()
     }
 

@@ -239,7 +239,7 @@ impl StoredRoom {
 
     /// Encodes the room as a row of the table of rooms.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("postcard can serialize all its fields")
+        postcard::to_vec(self).expect("postcard can serialize all its fields")
     }
 }
 

@@ -114,7 +114,7 @@ impl Rates {
         for (account, rates) in accounts {
             if bytes.len() < ENCODED_BYTES_MAX {
                 let entry = (account, self.counted_at, rates);
-                bytes = postcard::to_extend(&entry, bytes).expect("postcard knows its fields");
+                postcard::to_extend(&entry, &mut bytes).expect("postcard knows its fields");
             }
         }
         bytes

@@ -118,7 +118,7 @@ pub(crate) fn affiliation_field(account: &str) -> Vec<u8> {
 }
 
 fn encode(value: &impl Serialize) -> Option<Vec<u8>> {
-    postcard::to_stdvec(value).ok()
+    postcard::to_vec(value).ok()
 }
 
 fn decode<'a, T: Deserialize<'a>>(part: &'a [u8]) -> Option<T> {

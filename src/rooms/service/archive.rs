@@ -22,7 +22,7 @@ use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
-use postcard::experimental::serialized_size;
+use postcard::serialized_size;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

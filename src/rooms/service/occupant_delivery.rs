@@ -210,34 +210,34 @@ impl OccupantStanza {
         let marked = stanzas.iter().enumerate().filter(|(_, one)| one.is_for_unlisted);
         let marked: Vec<usize> = marked.map(|(index, _)| index).collect();
         let encoded = if let Some(creation) = stanzas.first().and_then(|one| one.private_room) {
-            postcard::to_stdvec(&(stanzas, marked, creation.0))
+            postcard::to_vec(&(stanzas, marked, creation.0))
         } else if marked.is_empty() {
-            postcard::to_stdvec(stanzas)
+            postcard::to_vec(stanzas)
         } else {
-            postcard::to_stdvec(&(stanzas, marked))
+            postcard::to_vec(&(stanzas, marked))
         };
         encoded.expect("it has only fields that postcard knows")
     }
 
     /// Decodes an envelope. Also fails if the `is_for_unlisted` marks cannot be read, because a stanza
     /// without its mark might reach a session that has not entered.
-    pub(super) fn decode_all(body: &[u8]) -> postcard::Result<Vec<Self>> {
-        let (mut stanzas, rest) = postcard::take_from_bytes::<Vec<Self>>(body)?;
+    pub(super) fn decode_all(body: &[u8]) -> Option<Vec<Self>> {
+        let (mut stanzas, rest) = postcard::take_from_bytes::<Vec<Self>>(body).ok()?;
         if rest.is_empty() {
-            return Ok(stanzas);
+            return Some(stanzas);
         }
-        let (marked, rest) = postcard::take_from_bytes::<Vec<usize>>(rest)?;
+        let (marked, rest) = postcard::take_from_bytes::<Vec<usize>>(rest).ok()?;
         if !rest.is_empty() {
-            let creation = Creation(postcard::from_bytes(rest)?);
+            let creation = Creation(postcard::from_bytes(rest).ok()?);
             for one in &mut stanzas {
                 one.private_room = Some(creation);
             }
         }
         for index in marked {
-            let one = stanzas.get_mut(index).ok_or(postcard::Error::DeserializeBadEncoding)?;
+            let one = stanzas.get_mut(index)?;
             one.is_for_unlisted = true;
         }
-        Ok(stanzas)
+        Some(stanzas)
     }
 }
 
@@ -620,7 +620,7 @@ impl MucService {
     /// sessions. Returns `None` unless all its stanzas are private messages or unarchived room messages.
     fn late_envelope(&self, node: NodeId, envelope: &Bytes, sent: SystemTime) -> Option<Bytes> {
         let (header, body) = EnvelopeHeader::unpack(envelope).ok()?;
-        let mut stanzas = OccupantStanza::decode_all(&body).ok()?;
+        let mut stanzas = OccupantStanza::decode_all(&body)?;
         let unarchived_id = format!(" id='{:016x}'", EncodedId::new(header.dedup_id).0);
         for one in &mut stanzas {
             let start = Stanza::parse_start_tag(&one.stanza).ok()?;
@@ -650,8 +650,8 @@ impl MucService {
         adopted: Option<Adopted<'_>>,
     ) {
         match OccupantStanza::decode_all(body) {
-            Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
-            Err(error) => warn!(%error, "cannot decode stanzas from a room"),
+            Some(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
+            None => warn!("cannot decode stanzas from a room"),
         }
     }
 

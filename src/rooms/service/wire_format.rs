@@ -18,7 +18,7 @@ use jabiru_session_manager::session::SessionRef;
 use jabiru_store::change::DurableChange;
 use jabiru_util::wire_format::WireFormatTest;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
-use postcard::experimental::serialized_size;
+use postcard::serialized_size;
 use serde::{Deserialize, Serialize};
 
 use crate::affiliation::{Affiliation, Role};
@@ -66,7 +66,7 @@ fn check_postcard<T: Serialize + for<'a> Deserialize<'a> + Debug>(
     name: &str,
     value: &T,
 ) {
-    let encode = |value: &T| postcard::to_stdvec(value).expect("plain");
+    let encode = |value: &T| postcard::to_vec(value).expect("plain");
     wire_format.check_codec(name, value, encode, |bytes| postcard::from_bytes(bytes).ok());
 }
 
@@ -195,7 +195,7 @@ fn wire_format_of_room_messages_is_stable() {
         wire_format.check_encoding(name, &message.encode(room().as_str()));
     }
     let handed_over = Some(HandedOver { snapshot, copy_of: Some(NODE) });
-    wire_format.check_encoding("given", &postcard::to_stdvec(&handed_over).expect("plain"));
+    wire_format.check_encoding("given", &postcard::to_vec(&handed_over).expect("plain"));
     for (name, is_for_unlisted, private_room) in [
         ("pieces", false, None),
         ("pieces for unlisted sessions", true, None),
@@ -211,7 +211,7 @@ fn wire_format_of_room_messages_is_stable() {
             name,
             &stanzas,
             |stanzas| OccupantStanza::encode_all(stanzas),
-            |bytes| OccupantStanza::decode_all(bytes).ok(),
+            OccupantStanza::decode_all,
         );
     }
     check_postcard(&mut wire_format, "names", &RoomNames::from([(room(), "Hall".into())]));
@@ -232,7 +232,7 @@ fn envelope_with_unreadable_marks_is_refused() {
         private_room: None,
     };
     let body = OccupantStanza::encode_all(&[one]);
-    let is_read = |marks: &[u8]| OccupantStanza::decode_all(&[&body[..], marks].concat()).is_ok();
+    let is_read = |marks: &[u8]| OccupantStanza::decode_all(&[&body[..], marks].concat()).is_some();
     assert!(is_read(&[]) && is_read(&[1, 0]));
     assert!(!is_read(&[2, 0]), "the list is cut off");
     assert!(!is_read(&[1, 1]), "there is no such stanza");
@@ -411,7 +411,7 @@ fn format_of_room_rows_is_stable() {
     wire_format.check_codec("a room", &stored_room(), StoredRoom::encode, StoredRoom::decode);
     let parts = (ROOMS.schema().fields.expect("merged by fields").split)(&stored_room().encode())
         .expect("it can be read");
-    wire_format.check_encoding("its parts", &postcard::to_stdvec(&parts).expect("plain"));
+    wire_format.check_encoding("its parts", &postcard::to_vec(&parts).expect("plain"));
     wire_format.finish();
     let more = [stored_room().encode(), vec![1, 2, 3]].concat();
     assert_eq!(

@@ -49,7 +49,7 @@ impl Fork {
     /// Encodes the fork for another node.
     pub fn encode(&self) -> Vec<u8> {
         let mark = self.previous.is_incomplete.then_some(INCOMPLETE);
-        let fork = postcard::to_stdvec(self).expect("postcard can serialize all its fields");
+        let fork = postcard::to_vec(self).expect("postcard can serialize all its fields");
         mark.into_iter().chain(fork).collect()
     }
 

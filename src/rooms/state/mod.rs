@@ -513,10 +513,10 @@ impl ReplicatedState for RoomState {
         let tags = &self.home.unstored_tags;
         let has_more = !tags.is_empty() || self.home.is_stand_in;
         if times != (0, 0) || has_more {
-            rest = postcard::to_extend(&(END_OF_RATES, times), rest).expect("they are numbers");
+            postcard::to_extend(&(END_OF_RATES, times), &mut rest).expect("they are numbers");
         }
         if has_more {
-            rest = postcard::to_extend(tags, rest).expect("they are numbers");
+            postcard::to_extend(tags, &mut rest).expect("they are numbers");
         }
         rest.extend(self.home.is_stand_in.then_some(STAND_IN));
         let fork = match &self.fork {

@@ -69,7 +69,7 @@ fn closing_reason_is_encoded_once() {
     let destroy = format!("<destroy><reason>{reason}</reason></destroy>");
     let received = scenario.owner_request("ann", &destroy);
     assert_eq!(received.iter().filter(|line| line.contains(": -")).count(), 301);
-    let written = postcard::to_stdvec(&scenario.last).expect("plain");
+    let written = postcard::to_vec(&scenario.last).expect("plain");
     assert_eq!(String::from_utf8_lossy(&written).matches(&reason).count(), 1);
 }
 
@@ -124,6 +124,6 @@ fn occupants_history_and_affiliations_have_one_limit() {
     let received = scenario.speak("ann", &format!("<body>{}</body>", "y".repeat(20_000)));
     assert_eq!(received.len(), refused.unwrap_or(0) + 1);
     assert!(scenario.state.sizes().total() <= ROOM_BYTES_MAX);
-    let written = postcard::to_stdvec(&scenario.state).expect("plain");
+    let written = postcard::to_vec(&scenario.state).expect("plain");
     assert!(written.len() <= ROOM_BYTES_MAX + (64 << 10), "{}", written.len());
 }

@@ -177,7 +177,7 @@ impl RoomScenario {
     /// applied to a second state, `self.copy`, which must then equal `self.state`.
     fn deliver(&mut self, step: &RoomStep) -> Vec<String> {
         if step.is_replicated() {
-            let written = postcard::to_stdvec(step).expect("plain");
+            let written = postcard::to_vec(step).expect("plain");
             self.copy.apply_step(&postcard::from_bytes(&written).expect("plain"));
         }
         self.state.mark_replicated();

@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn retractions_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("archive", "retractions");
-        let encode = |one: &Retraction| postcard::to_stdvec(one).expect("plain");
+        let encode = |one: &Retraction| postcard::to_vec(one).expect("plain");
         let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
         wire_format.check_codec("a retraction", &retraction("a@im/x", RETRACT), encode, decode);
         wire_format.finish();

@@ -441,7 +441,7 @@ mod tests {
             for lacks_files in lacks_files {
                 ledger.remove_paid(lacks_files, |_| true);
             }
-            let file = postcard::to_stdvec(&ledger).expect("encoded");
+            let file = postcard::to_vec(&ledger).expect("encoded");
             let mut ledger: Ledger = postcard::from_bytes(&file).expect("decoded");
             assert_eq!(ledger.next_period(), None);
             ledger.owe_again();

@@ -328,7 +328,7 @@ impl Separations {
             let ledger = self.ledger.lock().clone();
             if ledger != saved {
                 let path = self.modules.data_dir.join(FILE_NAME);
-                let content = postcard::to_stdvec(&ledger).unwrap_or_default();
+                let content = postcard::to_vec(&ledger).unwrap_or_default();
                 let result = spawn_blocking(move || replace_state_file(&path, &content)).await;
                 if let (Ok(Err(error)), false) = (&result, has_failed) {
                     warn!(%error, "cannot note which nodes are absent: after a restart, clients may lack messages from a split");

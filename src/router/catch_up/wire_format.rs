@@ -35,9 +35,9 @@ fn catching_up_keeps_its_wire_format() {
     test.check_encoding("absences", &COMPARE.sample(&testimony, &testimony));
     let debts = vec![Debt { node, period, is_swept: true, is_lasting: true }];
     let mut ledger = Ledger { absences, debts, deferred: Vec::new() };
-    test.check_encoding("file", &postcard::to_stdvec(&ledger).expect("encoded"));
+    test.check_encoding("file", &postcard::to_vec(&ledger).expect("encoded"));
     ledger.remove_paid(true, |_| true);
-    test.check_encoding("deferred debt", &postcard::to_stdvec(&ledger).expect("encoded"));
+    test.check_encoding("deferred debt", &postcard::to_vec(&ledger).expect("encoded"));
     let round = Round { number: 5, period, members: vec![id] };
     test.check_encoding("lead", &LEAD.sample(&(period, vec![id]), &true));
     test.check_encoding("open", &OPEN.sample(&(), &Some(period)));

@@ -157,7 +157,7 @@ impl ErasureSet {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let size = |one| postcard::experimental::serialized_size(one).unwrap_or(0);
+        let size = |one| postcard::serialized_size(one).unwrap_or(0);
         self.iter().map(|one| size(one) + OVERHEAD_BYTES).sum()
     }
 

@@ -20,7 +20,7 @@ use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::jid::Domain;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::manager::flow_queues::{FlowQueues, OutboundS2sStanza, S2sRoute, S2sRouteProvider};
 use crate::manager::link_error::S2sLinkErrorKind;

@@ -16,7 +16,7 @@ use jabiru_net::dns_name::to_ascii;
 use jabiru_net::public_address::is_public;
 use jabiru_util::compact::CompactSort;
 use jabiru_xmpp::jid::Domain;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::manager::config::Config;
 use crate::manager::endpoint::{S2sEndpoint, S2sTlsMode};
@@ -313,7 +313,7 @@ fn interleave(first: Vec<IpAddr>, second: Vec<IpAddr>) -> Vec<IpAddr> {
 
 /// The endpoints of SRV records in the order in which they are tried: by priority, and within a
 /// priority at random according to the weights (RFC 2782).
-fn order_by_priority(mut services: Vec<SrvRecord>, random: &mut impl Rng) -> Vec<S2sEndpoint> {
+fn order_by_priority(mut services: Vec<SrvRecord>, random: &mut impl RngExt) -> Vec<S2sEndpoint> {
     services.compact_sort_by_key(|service| (service.priority, service.weight));
     let mut endpoints = Vec::with_capacity(services.len());
     while let Some(priority) = services.first().map(|first| first.priority) {

@@ -14,7 +14,7 @@ use jabiru_net::tls::Certificates;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_xmpp::jid::Domain;
 use parking_lot::Mutex;
-use rand::TryRngCore;
+use rand::TryRng;
 use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
 
@@ -249,7 +249,7 @@ impl S2sEnvironment for S2sPeerTrust {
 
     fn new_stream_id(&self) -> String {
         let mut bytes = [0; 16];
-        rand::rngs::OsRng.try_fill_bytes(&mut bytes).expect("the kernel gives random bytes");
+        rand::rngs::SysRng.try_fill_bytes(&mut bytes).expect("the kernel gives random bytes");
         format!("{:032x}", u128::from_be_bytes(bytes))
     }
 

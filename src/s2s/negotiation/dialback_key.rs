@@ -4,7 +4,7 @@
 use std::fmt;
 
 use data_encoding::HEXLOWER;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use jabiru_xmpp::jid::Domain;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;

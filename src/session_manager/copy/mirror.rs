@@ -663,7 +663,7 @@ mod tests {
     #[test]
     fn open_requests_keep_their_wire_format() {
         let request = OpenRequest { node: NodeId::new(1, 2), number: 3, payload: "q im".into() };
-        let bytes = postcard::to_stdvec(&request).expect("postcard knows all fields");
+        let bytes = postcard::to_vec(&request).expect("postcard knows all fields");
         let mut wire_format = WireFormatTest::load("c2s", "open requests");
         wire_format.check_encoding("a request", &bytes);
         wire_format.finish();

@@ -143,7 +143,7 @@ mod tests {
         struct Field(#[serde(with = "encoded_id")] Option<DedupId>);
 
         for (id, bytes) in [(None, &[0][..]), (Some(DedupId::from_bits(300)), &[0xac, 2])] {
-            assert_eq!(postcard::to_stdvec(&Field(id)).as_deref(), Ok(bytes));
+            assert_eq!(postcard::to_vec(&Field(id)).as_deref(), Ok(bytes));
             assert_eq!(postcard::from_bytes(bytes), Ok(Field(id)));
         }
     }

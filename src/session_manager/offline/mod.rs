@@ -414,7 +414,7 @@ impl OfflineStore {
             false => now.max(last.saturating_add(1)),
         };
         let update = |last| Some(next(last));
-        let last = self.last_sent_time.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+        let last = self.last_sent_time.try_update(Ordering::Relaxed, Ordering::Relaxed, update);
         next(last.unwrap_or_default())
     }
 

@@ -237,10 +237,10 @@ fn stream_facts_have_the_fields_of_release_0_2() {
     for facts in [new_facts().resumed(), facts_of(&life), adopted(new_facts(), true)] {
         let counts = ("id", 7_u64, facts.epoch, 0_u32, None::<u32>, false, facts.may_repeat);
         let fields = (counts, facts.suspension(), facts.adoption(), None::<Fork>);
-        let released = postcard::to_stdvec(&fields).expect("plain fields");
+        let released = postcard::to_vec(&fields).expect("plain fields");
         let decoded: StreamFacts = postcard::from_bytes(&released).expect("readable");
         for facts in [facts, decoded] {
-            assert_eq!(postcard::to_stdvec(&facts).as_ref(), Ok(&released));
+            assert_eq!(postcard::to_vec(&facts).as_ref(), Ok(&released));
         }
     }
 }

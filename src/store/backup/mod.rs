@@ -299,7 +299,7 @@ impl<W: Write> ChecksumWriter<W> {
     }
 
     fn write_part(&mut self, rows: &[BackupRow]) -> io::Result<()> {
-        let part = postcard::to_stdvec(rows).map_err(io::Error::other)?;
+        let part = postcard::to_vec(rows).map_err(io::Error::other)?;
         let length = u32::try_from(part.len()).map_err(io::Error::other)?;
         self.put(&length.to_le_bytes())?;
         self.put(&part)

@@ -176,7 +176,7 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.add(charges.clone(), 30, 10);
         let settlement = Settlement { payer: "a@b".into(), charges, wants_recount: true };
-        test.check_encoding("settlement", &postcard::to_stdvec(&settlement).expect("plain data"));
+        test.check_encoding("settlement", &postcard::to_vec(&settlement).expect("plain data"));
         test.check_encoding("key of a ledger", &LEDGERS.stored_key("a@b", &()));
         test.check_encoding("ledger", &ledger.to_row());
         test.check_encoding("key of sums", &SUMS.stored_key("a@b", &()));

@@ -263,7 +263,7 @@ impl CommitPlanner {
             return;
         }
         let number = plan.journal_extent.journal.end;
-        let entry = postcard::to_stdvec(&plan.delta).expect("numbers can be written");
+        let entry = postcard::to_vec(&plan.delta).expect("numbers can be written");
         plan.writes.push(StoreWrite::Put(journal_key(number), entry));
         plan.journal_extent.journal.end = number + 1;
         if number.is_multiple_of(COMMITS_PER_GROUP) {

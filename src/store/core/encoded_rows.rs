@@ -47,8 +47,8 @@ mod tests {
     fn rows_are_encoded_as_without_this_module() {
         let rows: StoredRows =
             vec![(vec![1, 200], vec![7; 300]), (vec![], vec![]), (vec![0], vec![255])];
-        let encoded = postcard::to_stdvec(&Encoded(rows.clone())).expect("plain data");
-        assert_eq!(encoded, postcard::to_stdvec(&rows).expect("plain data"));
+        let encoded = postcard::to_vec(&Encoded(rows.clone())).expect("plain data");
+        assert_eq!(encoded, postcard::to_vec(&rows).expect("plain data"));
         assert_eq!(postcard::from_bytes(&encoded), Ok(Encoded(rows)));
         for length in 0..encoded.len() {
             assert!(postcard::from_bytes::<Encoded>(&encoded[..length]).is_err(), "{length}");

@@ -252,7 +252,7 @@ impl KeyRange {
 
 /// Encodes a request or an answer.
 pub fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(message)
+    postcard::to_vec(message)
         .expect("requests and answers have only fields that postcard knows")
         .into()
 }

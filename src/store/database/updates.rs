@@ -234,7 +234,7 @@ impl Database {
                 Ok(()) => {
                     if self.doubts.uncovered.fetch_sub(covered, Ordering::SeqCst) == covered {
                         let fewer = |rounds: u32| rounds.checked_sub(1);
-                        let _ = self.doubts.rounds.fetch_update(
+                        let _ = self.doubts.rounds.try_update(
                             Ordering::SeqCst,
                             Ordering::SeqCst,
                             fewer,

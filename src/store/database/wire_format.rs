@@ -13,7 +13,7 @@ use super::sql::owner_id;
 use super::{DatabaseMark, LINEAGE, Phase};
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data")
+    postcard::to_vec(value).expect("plain data")
 }
 
 #[test]

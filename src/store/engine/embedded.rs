@@ -18,8 +18,8 @@ use jabiru_host::fs;
 use jabiru_util::folders::sync_name;
 use parking_lot::{Mutex, RwLock};
 use redb::{
-    Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, Table, TableDefinition,
-    TableError,
+    Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, Table,
+    TableDefinition, TableError,
 };
 
 use self::erasure::{WrittenKeys, copy_path};
@@ -139,20 +139,28 @@ impl EmbeddedStore {
         }
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(path).map_err(|error| inaccessible(&error))?;
+        options.open(path).map_err(|error| inaccessible(&error))?;
+        let medium = FileMedium::new(path);
         let is_empty = || fs::metadata(path).is_ok_and(|file| file.len() == 0);
-        if is_empty() && file.try_lock().is_ok() && is_empty() {
+        if is_empty()
+            && let Ok(Some(_lock)) = medium.try_lock()
+            && is_empty()
+        {
             // if this fails, redb fills the file in place, or reports why it cannot
             let _ = erasure::replace_by_empty_store(path);
         }
-        drop(file);
         fs::canonicalize(path)
             .and_then(|path| sync_name(&path))
             .map_err(|error| inaccessible(&error))?;
-        let store = Self::open_at(path, Arc::new(FileMedium::new(path)))?;
+        let store = Self::open_at(path, Arc::new(medium))?;
         // only a crash leaves it behind
         let _ = fs::remove_file(copy_path(path));
         Ok(store)
+    }
+
+    /// Whether any process has opened the file as a store.
+    pub fn is_in_use(path: &Path) -> bool {
+        matches!(FileMedium::new(path).try_lock(), Ok(None))
     }
 
     fn open_at(path: &Path, medium: Arc<dyn StoreMedium>) -> Result<Self, StoreOpenError> {
@@ -263,7 +271,7 @@ fn open_read_only(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::E
 }
 
 fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Database, redb::Error> {
-    let file_bytes = redb::StorageBackend::len(&backend).map_err(redb::Error::Io)?;
+    let file_bytes = redb::StorageBackend::len(&backend)?;
     let mut builder = Database::builder();
     builder.set_cache_size(cache_bytes(file_bytes)).set_check_integrity_on_open(is_checked);
     builder.create_with_backend(backend).map_err(|error| match error {
@@ -373,7 +381,7 @@ impl EmbeddedSnapshot {
     ) -> Result<StoredRows, StoreError> {
         let (first, end) = key_range(prefix, before);
         let bounds = (first.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
-        let range = self.rows.range::<&[u8]>(bounds).map_err(|error| self.failed(error))?;
+        let range = self.rows.range(bounds).map_err(|error| self.failed(error))?;
         let mut found = Vec::new();
         for row in range.rev().take(limit) {
             let (key, value) = row.map_err(|error| self.failed(error))?;
@@ -574,7 +582,9 @@ mod tests {
         store.write(&[StoreWrite::Put(b"k".to_vec(), b"v".to_vec())]).expect("written");
         let second = EmbeddedStore::open(&path).expect_err("it is in use");
         assert!(matches!(second, StoreOpenError::InUse { .. }), "{second}");
+        assert!(EmbeddedStore::is_in_use(&path));
         drop(store);
+        assert!(!EmbeddedStore::is_in_use(&path));
         let again = EmbeddedStore::open(&path).expect("a store");
         assert_eq!(again.get(b"k").expect("read"), Some(b"v".to_vec()));
         let mode = fs::metadata(&path).expect("a file").permissions().mode();

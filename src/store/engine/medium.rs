@@ -1,6 +1,6 @@
 //! File access below redb, with protection against failed syncs.
 //!
-//! This module relies on a property of redb 4.6 (`tree_store/page_store/cached_file.rs`): after a
+//! This module relies on a property of redb 5.0 (`tree_store/page_store/cached_file.rs`): after a
 //! read, a write or a sync has failed, a `Database` refuses all further operations (`io_failed`),
 //! so no later commit of that handle reports success.
 //!
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use jabiru_host::fs::{self, File, OpenOptions, TryLockError};
+use jabiru_host::fs::{self, File, OpenOptions};
 use parking_lot::{Mutex, MutexGuard};
 use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
@@ -87,19 +87,16 @@ impl StoreMedium for FileMedium {
     fn open(&self) -> io::Result<Box<dyn StorageBackend>> {
         let file = OpenOptions::new().read(true).write(true).open(&self.path)?;
         Ok(match file.into_std() {
-            Ok(real) => Box::new(FileBackend::new(real).map_err(io::Error::other)?),
+            Ok(real) => Box::new(FileBackend::new(real)),
             Err(file) => Box::new(SimulatedBackend(file)),
         })
     }
 
     fn try_lock(&self) -> io::Result<Option<Box<dyn Any>>> {
-        // redb locks the whole file in the same way
-        let file = File::open(&self.path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(file))),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        // redb locks ranges of bytes, and Linux keeps those apart from the locks of `File::try_lock`
+        let backend = self.open()?;
+        let is_locked = backend.try_lock_range(Bound::Unbounded, Bound::Unbounded)?;
+        Ok(is_locked.then(|| Box::new(backend) as Box<dyn Any>))
     }
 
     fn probe_disk(&self) -> io::Result<()> {
@@ -204,7 +201,7 @@ impl WriteOverlay {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         if self.blocks.is_empty() && offset + out.len() as u64 <= self.valid_len {
-            return backend.read(offset, out);
+            return Ok(backend.read(offset, out)?);
         }
         for (number, begin, range) in Self::split_into_blocks(offset, out.len()) {
             let block = self.block(backend, number)?;
@@ -273,10 +270,10 @@ impl SyncTrackingBackend {
             unsynced += end - start;
             end = start;
         }
-        self.backend.sync_data()
+        Ok(self.backend.sync_data()?)
     }
 
-    fn track_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    fn track_error(&self, result: Result<(), BackendError>) -> Result<(), BackendError> {
         if result.as_ref().is_err_and(|error| !is_out_of_space(error)) {
             self.medium.set_unsynced(true);
         }
@@ -286,7 +283,8 @@ impl SyncTrackingBackend {
 
 /// Whether the system rejected a write for lack of space. Such an error does not affect data that
 /// was written earlier.
-fn is_out_of_space(error: &io::Error) -> bool {
+fn is_out_of_space(error: &BackendError) -> bool {
+    let BackendError::Io(error) = error else { return false };
     matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
@@ -300,18 +298,18 @@ impl std::fmt::Debug for SyncTrackingBackend {
 }
 
 impl StorageBackend for SyncTrackingBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.overlay().map_or_else(|| self.backend.len(), |overlay| Ok(overlay.len))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         match self.overlay() {
-            Some(overlay) => overlay.read(&*self.backend, offset, out),
+            Some(overlay) => Ok(overlay.read(&*self.backend, offset, out)?),
             None => self.backend.read(offset, out),
         }
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         if let Some(mut overlay) = self.overlay() {
             overlay.set_len(len);
             return Ok(());
@@ -319,7 +317,7 @@ impl StorageBackend for SyncTrackingBackend {
         self.track_error(self.backend.set_len(len))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.overlay.is_some() {
             return Ok(());
         }
@@ -327,14 +325,14 @@ impl StorageBackend for SyncTrackingBackend {
         self.backend.sync_data().inspect_err(|_| self.medium.set_unsynced(true))
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if let Some(mut overlay) = self.overlay() {
-            return overlay.write(&*self.backend, offset, data);
+            return Ok(overlay.write(&*self.backend, offset, data)?);
         }
         self.track_error(self.backend.write(offset, data))
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 
@@ -437,35 +435,35 @@ pub(super) mod tests {
     }
 
     impl StorageBackend for FakeMachine {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             Ok(self.disk.lock().cached.len() as u64)
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             let at = offset as usize;
             out.copy_from_slice(&self.disk.lock().cached[at..at + out.len()]);
             Ok(())
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             let mut disk = self.disk.lock();
             disk.cached.resize(len as usize, 0);
             disk.written.resize(len as usize, 0);
             Ok(())
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             let mut disk = self.disk.lock();
             let dirty = std::mem::take(&mut disk.dirty);
             if disk.failures > 0 {
                 disk.failures -= 1;
-                return Err(io::Error::from_raw_os_error(5));
+                return Err(io::Error::from_raw_os_error(5).into());
             }
             let FakeDisk { cached, written, bad_from, .. } = &mut *disk;
             let mut result = Ok(());
             for page in dirty {
                 if bad_from.is_some_and(|from| page >= from) {
-                    result = Err(io::Error::from_raw_os_error(5));
+                    result = Err(io::Error::from_raw_os_error(5).into());
                     continue;
                 }
                 let end = cached.len().min((page + 1) * PAGE);
@@ -474,7 +472,7 @@ pub(super) mod tests {
             result
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
             let (at, mut disk) = (offset as usize, self.disk.lock());
             disk.cached[at..at + data.len()].copy_from_slice(data);
             disk.dirty.extend(at / PAGE..(at + data.len()).div_ceil(PAGE));

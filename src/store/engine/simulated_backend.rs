@@ -1,6 +1,5 @@
 //! Lets redb use a file of a simulated host. Its own backend needs a file of the system.
 
-use std::io;
 use std::ops::Bound::{self, Included, Unbounded};
 use std::os::unix::fs::FileExt;
 
@@ -11,28 +10,28 @@ use redb::{BackendError, StorageBackend};
 pub(super) struct SimulatedBackend(pub(super) File);
 
 impl StorageBackend for SimulatedBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read_exact_at(out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(data, offset)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write_all_at(data, offset)?)
     }
 
-    fn close(&self) -> io::Result<()> {
-        self.0.unlock()
+    fn close(&self) -> Result<(), BackendError> {
+        Ok(self.0.unlock()?)
     }
 
     /// redb locks the whole file if it cannot lock parts.

@@ -71,7 +71,7 @@ impl Manifest {
             return Ok(());
         }
         *saved = None;
-        let encoded = postcard::to_stdvec(&list).map_err(io::Error::other)?;
+        let encoded = postcard::to_vec(&list).map_err(io::Error::other)?;
         if replace_state_file(&self.path, &encoded).is_ok() {
             *saved = Some(list);
             return Ok(());

@@ -516,7 +516,7 @@ impl SegmentWriter {
     pub(super) fn finish(mut self) -> io::Result<SegmentFile> {
         self.write_part()?;
         self.write_index_frame()?;
-        let contents = postcard::to_stdvec(&self.contents).map_err(io::Error::other)?;
+        let contents = postcard::to_vec(&self.contents).map_err(io::Error::other)?;
         let (offset, length) =
             self.output.push(FrameContent::Encoded(FrameKind::Contents, contents))?;
         self.output.finish(&[&offset.to_le_bytes()[..], &length.to_le_bytes()].concat())?;
@@ -552,7 +552,7 @@ impl SegmentWriter {
         let parts: Vec<SegmentPart<'_>> =
             parts.into_iter().zip(owners.iter().map(|owner| &**owner)).map(with_owner).collect();
         let Some(first) = parts.first() else { return Ok(()) };
-        let index = postcard::to_stdvec(&parts).map_err(io::Error::other)?;
+        let index = postcard::to_vec(&parts).map_err(io::Error::other)?;
         let (offset, bytes) = self.output.push(FrameContent::Encoded(FrameKind::Index, index))?;
         let (owner, first) = (first.owner.into(), first.first);
         self.contents.frames.push(IndexFrame { owner, first, offset, bytes });

@@ -1384,7 +1384,7 @@ fn begin_epoch(folder: &Path, last_journal: u64) -> io::Result<Vec<Epoch>> {
     let last_first = epochs.last().map_or(0, |epoch| epoch.first_journal);
     epochs.push(Epoch { id: rand::random(), first_journal: last_journal.max(last_first) + 1 });
     epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
-    match replace_state_file(&path, &postcard::to_stdvec(&epochs).map_err(io::Error::other)?) {
+    match replace_state_file(&path, &postcard::to_vec(&epochs).map_err(io::Error::other)?) {
         Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
         _ => Ok(epochs),
     }
@@ -1396,7 +1396,7 @@ mod tests {
 
     use bytes::Bytes;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -1755,7 +1755,7 @@ mod tests {
         let epochs = vec![Epoch { id: 300, first_journal: 1 }, Epoch { id: 7, first_journal: 300 }];
         let mut wire_format =
             jabiru_util::wire_format::WireFormatTest::load("archive", "starts of the log");
-        let encode = |epochs: &Vec<Epoch>| postcard::to_stdvec(epochs).expect("plain");
+        let encode = |epochs: &Vec<Epoch>| postcard::to_vec(epochs).expect("plain");
         wire_format
             .check_codec("epochs", &epochs, encode, |bytes| postcard::from_bytes(bytes).ok());
         wire_format.finish();

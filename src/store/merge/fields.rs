@@ -186,7 +186,7 @@ impl FieldTimes {
     }
 
     pub(crate) fn append_to(&self, mut value: Vec<u8>) -> Bytes {
-        let times = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        let times = postcard::to_vec(self).expect("it has only fields that postcard knows");
         let length = u32::try_from(times.len()).expect("a row is smaller than that");
         let checksum = stable_hash(&times) ^ CHECKSUM_SALT;
         value.extend([&times[..], &length.to_le_bytes(), &checksum.to_le_bytes()].concat());

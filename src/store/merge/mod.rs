@@ -337,7 +337,7 @@ mod tests {
     }
 
     fn join(parts: &FieldValues) -> Option<Vec<u8>> {
-        postcard::to_stdvec(parts).ok()
+        postcard::to_vec(parts).ok()
     }
 
     fn value(set: &[(&str, &str)]) -> Bytes {

@@ -85,7 +85,7 @@ impl NodeRow {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("postcard can encode all fields")
+        postcard::to_vec(self).expect("postcard can encode all fields")
     }
 }
 

@@ -161,8 +161,8 @@ impl SyncHistory {
     /// Encodes the history for the store.
     pub fn encode(&self) -> Vec<u8> {
         let encoded = match self.deletion_time {
-            Some(time) => postcard::to_stdvec(&(self, time, self.peer_horizon)),
-            None => postcard::to_stdvec(self),
+            Some(time) => postcard::to_vec(&(self, time, self.peer_horizon)),
+            None => postcard::to_vec(self),
         };
         encoded.expect("the history has only fields that postcard knows")
     }

@@ -67,7 +67,7 @@ pub fn millis_from_hlc(time: u64) -> u64 {
 impl DurableRow {
     /// Encodes the row for the disk and for other nodes: version, checksum, content.
     pub fn encode(&self) -> Vec<u8> {
-        let content = postcard::to_stdvec(self).expect("a row has only fields that postcard knows");
+        let content = postcard::to_vec(self).expect("a row has only fields that postcard knows");
         [&[VERSION][..], &stable_hash(&content).to_le_bytes(), &content].concat()
     }
 

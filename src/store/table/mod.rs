@@ -285,7 +285,7 @@ impl RowValue for Bytes {
 
 impl<T: PostcardValue> RowValue for T {
     fn to_row(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("a value has only fields that postcard knows").into()
+        postcard::to_vec(self).expect("a value has only fields that postcard knows").into()
     }
 
     fn from_row(stored: Bytes) -> Option<Self> {

@@ -2,7 +2,7 @@
 //! and xmpp.js over WebSocket. `JABIRU_CLIENTS` and `JABIRU_KILLS` change the size of the runs.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::Nodes;
 use crate::support::balancer::BalancedNodes;

@@ -20,7 +20,7 @@ use std::time::Instant;
 use jabiru_simulator::simulated;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::model::{Pair, RosterChange};
 use self::person::{Disconnected, RosterClient};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jabiru::accounts::subscription::{SubscriptionStanza, SubscriptionState};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::person::{Roster, RosterClient, RosterItem};

@@ -140,7 +140,7 @@ impl Authority {
         let chain = CertificateDer::pem_file_iter(tls().join("cert.pem")).expect("a file");
         let chain = chain.collect::<Result<Vec<_>, _>>().expect("PEM");
         let key = PrivateKeyDer::from_pem_file(tls().join("key.pem")).expect("a key");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = jabiru_net::crypto::provider();
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

@@ -704,7 +704,10 @@ impl ScenarioRun<'_> {
             let picture = STANDARD.decode(encoded).expect("valid Base64");
             text = text
                 .replace(&format!("{{{name}}}"), encoded)
-                .replace(&format!("{{{name} hash}}"), &format!("{:x}", Sha1::digest(&picture)))
+                .replace(
+                    &format!("{{{name} hash}}"),
+                    &data_encoding::HEXLOWER.encode(&Sha1::digest(&picture)),
+                )
                 .replace(&format!("{{{name} bytes}}"), &picture.len().to_string());
         }
         text = text.replace("{password}", PASSWORD);

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
 use sha2::{Digest, Sha256, Sha512};
 
@@ -199,8 +199,8 @@ impl ClientHash {
     }
 
     fn hmac(self, key: &[u8], bytes: &[u8]) -> Vec<u8> {
-        fn sign<M: Mac + hmac::digest::KeyInit>(key: &[u8], bytes: &[u8]) -> Vec<u8> {
-            let mac = <M as Mac>::new_from_slice(key).expect("any length");
+        fn sign<M: Mac + KeyInit>(key: &[u8], bytes: &[u8]) -> Vec<u8> {
+            let mac = M::new_from_slice(key).expect("any length");
             mac.chain_update(bytes).finalize().into_bytes().to_vec()
         }
         match self {

@@ -2,7 +2,7 @@
 //! rows that are never written again, which random changes seldom do.
 
 use jabiru_store::change::DurableChange;
-use rand::Rng;
+use rand::RngExt;
 
 use super::TOMBSTONES_KEPT;
 use super::checks::{check_final_state, rows_of};

@@ -36,7 +36,7 @@ fn split(value: &[u8]) -> Option<FieldValues> {
 }
 
 fn join(parts: &FieldValues) -> Option<Vec<u8>> {
-    postcard::to_stdvec(parts).ok()
+    postcard::to_vec(parts).ok()
 }
 
 fn key(row: u64) -> String {

@@ -11,7 +11,7 @@ pub mod future;
 pub mod superseded;
 mod world;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use world::{MINUTE, SECOND, World};

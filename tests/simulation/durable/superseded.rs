@@ -3,7 +3,7 @@
 //! nodes compare their rows as soon as they meet.
 
 use jabiru_store::change::DurableChange;
-use rand::Rng;
+use rand::RngExt;
 
 use super::TOMBSTONES_KEPT;
 use super::checks::{check_final_state, rows_of};

@@ -23,7 +23,7 @@ use jabiru_store::row::layout::HISTORY_KEY;
 use jabiru_store::row::layout::KeySpace;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::checks::Record;
 use super::disk::Disk;

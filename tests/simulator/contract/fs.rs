@@ -10,7 +10,7 @@ use jabiru_host::fs::{
     self, DirBuilder, File, OpenOptions, Permissions, TryLockError, asynchronous,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{Run, enter, simulated};
 

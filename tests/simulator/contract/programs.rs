@@ -104,7 +104,7 @@ fn check_roles() {
 #[test]
 fn real_processes_keep_the_contract() {
     if env::var_os(ROLE).is_some() {
-        play_role();
+        let _ = play_role();
     }
     check_roles();
 }

@@ -62,7 +62,7 @@ pub(super) fn start(
 ) -> BTreeMap<Service, u16> {
     use Service::{Apns, ApnsDevelopment, Fcm, OAuth, Web, WebHttp1};
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let tls = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let tls = ServerConfig::builder_with_provider(jabiru_net::crypto::provider())
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()

@@ -68,7 +68,7 @@ impl ArchiveStorage {
         checks: &LimitChecks,
     ) -> Result<(), StoreError> {
         let path = self.folder.join(FILE_NAME);
-        let content = postcard::to_stdvec(checks).map_err(storage_error)?;
+        let content = postcard::to_vec(checks).map_err(storage_error)?;
         self.blocking("", move |_, _| replace_state_file(&path, &content).map_err(storage_error))
             .await
     }

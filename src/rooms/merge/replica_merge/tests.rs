@@ -13,7 +13,7 @@ use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::affiliation::Affiliation;
 use crate::merge::replica_merge::merge_replicas;

@@ -52,7 +52,8 @@ pub(crate) struct AccountEndRequest {
 
 impl AccountEndRequest {
     fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![MARK]).expect("it has only fields that postcard knows")
+        postcard::serialize_with_flavor(self, vec![MARK])
+            .expect("it has only fields that postcard knows")
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {

@@ -90,7 +90,7 @@ fn create_copy(store: &Path, copy: &Path) -> Result<Database, redb::Error> {
     let mut builder = Database::builder();
     builder.set_cache_size(BATCH_BYTES);
     Ok(match file.into_std() {
-        Ok(real) => builder.create_with_backend(FileBackend::new(real)?)?,
+        Ok(real) => builder.create_with_backend(FileBackend::new(real))?,
         Err(file) => builder.create_with_backend(SimulatedBackend(file))?,
     })
 }

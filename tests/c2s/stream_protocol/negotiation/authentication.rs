@@ -54,7 +54,7 @@ fn invalid_auth_requests_are_refused() {
     );
 }
 
-/// slixmpp knows `tls-unique` only, which TLS 1.3 does not have. It tries that with each mechanism,
+/// slixmpp 1.10 knows `tls-unique` only, which TLS 1.3 does not have. It tries that with each mechanism,
 /// or names no binding at all, then claims that the server has none, and then sends the password.
 #[test]
 fn looking_for_a_channel_binding_is_no_guess_at_a_password() {

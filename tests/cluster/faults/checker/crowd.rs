@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -66,7 +66,7 @@ impl Crowd {
     /// Makes `count` circles busy, and the others idle.
     fn choose_busy(&mut self, count: usize) {
         self.worlds.iter().for_each(|world| world.is_busy.store(false, Ordering::Relaxed));
-        for world in self.worlds.choose_multiple(&mut self.random, count) {
+        for world in self.worlds.sample(&mut self.random, count) {
             world.is_busy.store(true, Ordering::Relaxed);
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use jabiru_host::net::UnixStream;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
@@ -167,7 +167,7 @@ impl Errands {
 
     async fn keep_changing(self: Arc<Self>, kind: SubjectKind, mut random: StdRng) {
         let mut created = VecDeque::new();
-        for number in 0.. {
+        for number in 0..=usize::MAX {
             self.wait_for_turn(&mut random).await;
             let (subject, state) = match random.random_ratio(2, 5).then(|| created.pop_front()) {
                 Some(Some(old)) if kind == SubjectKind::Block || random.random_ratio(1, 3) => {

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use jabiru_host::fs;
 use jabiru_simulator::is_active as is_simulated;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

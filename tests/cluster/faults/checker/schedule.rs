@@ -5,7 +5,7 @@ mod overlapping;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Deserializer};
 
 /// How long a fault lasts, unless its schedule says otherwise.

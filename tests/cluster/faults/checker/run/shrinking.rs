@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_host::fs;
 use jabiru_simulator::disk;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::super::schedule::Fault;
