@@ -153,12 +153,7 @@ struct Setup {
 
 impl Setup {
     fn new() -> Setup {
-        let executable = std::env::current_exe().expect("the path of this program");
-        let load = executable
-            .ancestors()
-            .nth(2)
-            .expect("the target directory")
-            .join("examples/jabiru-load");
+        let load = Path::new(env!("CARGO_BIN_EXE_jabiru")).with_file_name("examples/jabiru-load");
         assert!(load.exists(), "it is missing; `scripts/bench peers` builds it");
         let folder = tempfile::tempdir().expect("a folder");
         let has_archives = match std::env::var("JABIRU_ARCHIVES").as_deref() {

@@ -59,8 +59,7 @@ def sources(root: Path) -> set[Path]:
 
 def copy_project(tree: Path) -> None:
     """Copies the sources and the libraries built from them, with the times that cargo compares."""
-    patterns = ("deps/lib*", "deps/*.d", "build/**/*", ".fingerprint/*/*")
-    built = (file for pattern in patterns for file in ROOT.glob(f"target/debug/{pattern}"))
+    built = ROOT.glob("target/debug/build/**/*")
     for file in [*sources(ROOT), *(file.relative_to(ROOT) for file in built if file.is_file())]:
         (tree / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / file, tree / file)

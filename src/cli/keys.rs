@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use jabiru_cluster::secret::cookie::Cookie;
 use jabiru_host::fs::OpenOptions;
+use jabiru_net::crypto::generate_key;
 use jabiru_util::folders::{create_synced_folder, sync_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, KeyUsagePurpose,
+    KeyUsagePurpose,
 };
 
 use crate::cli::Exit;
@@ -102,7 +103,7 @@ fn generate_certificate(domains: &[String]) -> Result<GeneratedCertificate, rcge
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     (ca.not_before, ca.not_after) = validity;
-    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(ca, generate_key()?)?;
     let ascii = |domain: &String| idna::domain_to_ascii(domain).unwrap_or_else(|_| domain.clone());
     let mut server = CertificateParams::new(domains.iter().map(ascii).collect::<Vec<_>>())?;
     let common_name = domains.first().map_or("", String::as_str);
@@ -110,7 +111,7 @@ fn generate_certificate(domains: &[String]) -> Result<GeneratedCertificate, rcge
     server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     server.use_authority_key_identifier_extension = true;
     (server.not_before, server.not_after) = validity;
-    let key = KeyPair::generate()?;
+    let key = generate_key()?;
     let server = server.signed_by(&key, &ca)?;
     Ok(GeneratedCertificate {
         ca: ca.pem(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use rcgen::{CertificateParams, CustomExtension, KeyPair};
+use rcgen::{CertificateParams, CustomExtension};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
@@ -70,7 +70,7 @@ impl AcmeChallenges {
     /// there is no challenge for the name.
     pub(super) fn certificate(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let challenge = self.find(|challenge| challenge.name.eq_ignore_ascii_case(name))?;
-        let key = KeyPair::generate().ok()?;
+        let key = crate::crypto::generate_key().ok()?;
         let mut params = CertificateParams::new(vec![challenge.name]).ok()?;
         let digest = Sha256::digest(challenge.answer);
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&digest)];

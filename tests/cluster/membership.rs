@@ -150,7 +150,7 @@ fn node_leaves_and_joins_again() {
         }
     });
     let store = nodes.list[2].folder.join("data/store.redb");
-    assert!(store.exists());
+    assert!(fs::exists(&store));
     assert!(!EmbeddedStore::is_in_use(&store), "the store is unlocked when the command returns");
     assert_eq!(nodes.list[2].wait(), Some(0), "the node exits cleanly");
     nodes.wait_until_all_agree();

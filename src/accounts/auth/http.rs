@@ -52,7 +52,7 @@ enum AnswerWord {
 
 /// `None` if the secret has control characters.
 fn bearer(secret: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::try_from(format!("Bearer {secret}")).ok()?;
+    let mut value = HeaderValue::from_bytes(format!("Bearer {secret}").as_bytes()).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

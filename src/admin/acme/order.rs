@@ -21,12 +21,14 @@ use instant_acme::{
     Problem, RetryPolicy,
 };
 use jabiru_net::acme_challenges::AcmeChallenge;
+use jabiru_net::crypto::generate_key;
 use jabiru_net::secret_file::SecretFile;
 use jabiru_net::tls::parse_combined;
 use jabiru_util::compact::CompactSort;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::terminal::single_line;
 use jabiru_util::{debug, warn};
+use rcgen::{CertificateParams, CertificateSigningRequest, DistinguishedName, KeyPair};
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
@@ -122,6 +124,16 @@ fn reason(problem: &Problem) -> String {
     without_control_characters(problem.detail.as_deref().unwrap_or(kind(problem)))
 }
 
+/// The request for a certificate. It has the names only as alternative names, which may be longer than a subject.
+fn signing_request(
+    names: &BTreeSet<String>,
+    key: &KeyPair,
+) -> Result<CertificateSigningRequest, rcgen::Error> {
+    let mut params = CertificateParams::new(Vec::from_iter(names.iter().cloned()))?;
+    params.distinguished_name = DistinguishedName::new();
+    params.serialize_request(key)
+}
+
 fn failed(error: impl std::fmt::Display) -> AcmeOrderError {
     AcmeOrderError::Other(error.to_string())
 }
@@ -181,7 +193,9 @@ impl Acme {
                 });
             }
         }
-        let key = Zeroizing::new(order.finalize().await?);
+        let key = generate_key().map_err(failed)?;
+        order.finalize_csr(signing_request(names, &key).map_err(failed)?.der()).await?;
+        let key = Zeroizing::new(key.serialize_pem());
         let chain = order.poll_certificate(&POLLS).await?;
         self.check_and_seal(domain, names, (&key, chain))
     }

@@ -150,7 +150,7 @@ fn bearer_of_basic(header: &HeaderValue) -> Option<HeaderValue> {
         .split_once(' ')
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
     let login = String::from_utf8(BASE64.decode(encoded.trim().as_bytes()).ok()?).ok()?;
-    format!("Bearer {}", login.split_once(':')?.1).parse().ok()
+    HeaderValue::from_bytes(format!("Bearer {}", login.split_once(':')?.1).as_bytes()).ok()
 }
 
 fn refusal(problem: Problem, has_login: bool, headers: &mut HeaderMap) -> Failure {

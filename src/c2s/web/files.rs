@@ -250,7 +250,7 @@ fn file_headers(media_type: &str, seconds_left: u64) -> HeaderMap {
 }
 
 fn header_value(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(UNKNOWN_MEDIA_TYPE))
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or(HeaderValue::from_static(UNKNOWN_MEDIA_TYPE))
 }
 
 /// Whether a browser may display the file inline. This is allowed for images, audio and video,

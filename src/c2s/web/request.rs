@@ -202,7 +202,7 @@ mod tests {
         let mut request = Request::builder().method(method).uri(path);
         for header in headers.lines() {
             let (name, value) = header.split_once(": ").expect("a name and a value");
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         request.body(()).expect("a request")
     }

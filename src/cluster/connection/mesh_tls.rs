@@ -43,15 +43,17 @@ impl MeshTls {
     /// # Errors
     /// If the certificate cannot be generated.
     pub(crate) fn new(newest: Protocol) -> Result<Self, anyhow::Error> {
-        let certified = rcgen::generate_simple_self_signed(vec![CLUSTER_NAME.to_owned()])?;
-        let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der())
-            .map_err(|error| anyhow::anyhow!(error))?;
+        let key = jabiru_net::crypto::generate_key()?;
+        let certificate =
+            rcgen::CertificateParams::new([CLUSTER_NAME.to_owned()])?.self_signed(&key)?;
+        let key =
+            PrivateKeyDer::try_from(key.serialize_der()).map_err(|error| anyhow::anyhow!(error))?;
         let provider = jabiru_net::crypto::provider();
         let only_13 = &[&rustls::version::TLS13];
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(only_13)?
             .with_no_client_auth()
-            .with_single_cert(vec![certified.cert.der().clone()], key)?;
+            .with_single_cert(vec![certificate.der().clone()], key)?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(only_13)?
             .dangerous()

@@ -48,7 +48,8 @@ impl SigningKeys {
             ("webhook-signature", signature),
         ];
         for (name, value) in signed {
-            headers.insert(name, HeaderValue::try_from(value).expect("printable ASCII"));
+            headers
+                .insert(name, HeaderValue::try_from(value.into_bytes()).expect("printable ASCII"));
         }
         request
     }

@@ -120,7 +120,7 @@ impl PushMocks {
     pub fn start() -> Self {
         let folder = tempdir();
         let file = |name: &str| folder.path().join(name);
-        let apns_key = rcgen::KeyPair::generate().expect("a key");
+        let apns_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         fs::write(file("apns.p8"), apns_key.serialize_pem()).expect("writable");
         let vapid = succeed(&["push", "vapid", file("vapid.pem").to_str().expect("text")], "");
         let state = Arc::new(Mutex::new(State {

@@ -113,7 +113,7 @@ pub(super) async fn post(
 ) -> Result<Response<Bytes>, Failure> {
     let mut request = Request::builder().method(Method::POST).uri(url);
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        request = request.header(*name, value.as_bytes());
     }
     let request = request.body(body).map_err(|error| Failure::refused(error.to_string()))?;
     Ok(client.send(request, Repeat::Harmless).await?)
