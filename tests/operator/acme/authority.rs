@@ -215,6 +215,8 @@ pub fn names(node: &Node, name: &str) -> BTreeSet<String> {
         return BTreeSet::new();
     }
     let (_, parsed) = x509_parser::parse_x509_certificate(&der).expect("DER");
+    let key_bits = parsed.public_key().parsed().expect("a key").key_size();
+    assert_eq!(key_bits, 256, "a longer key makes each handshake dearer");
     let names = parsed.subject_alternative_name().expect("valid").expect("names");
     let text = |name: &x509_parser::extensions::GeneralName<'_>| match name {
         x509_parser::extensions::GeneralName::DNSName(name) => (*name).to_owned(),
