@@ -33,14 +33,17 @@ pub struct JobOrder {
 struct WaitingJobs {
     jobs: VecDeque<(JobOrder, AccountJob)>,
     running_flow: u64,
+    /// How many of the first `jobs` are outdated: see [`AccountQueues::outdate_waiting`].
+    outdated: usize,
+    is_running_outdated: bool,
     /// Tells the running job of the next new one.
     on_push: Option<Arc<Notify>>,
 }
 
 /// The waiting jobs of one account.
 ///
-/// Jobs are not `Sync`, so the mutex is there only to make the queue `Sync`. The mutex is never
-/// contended, because the map `AccountQueues::queues` already gives exclusive access.
+/// Jobs are not `Sync`, so the mutex is there only to make the queue `Sync`. Whoever changes the
+/// queue already has exclusive access through the map `AccountQueues::queues`.
 type AccountQueue = Mutex<WaitingJobs>;
 
 /// The queues of all accounts.
@@ -192,7 +195,22 @@ impl AccountQueues {
         let mut flows = HashSet::from([waiting.running_flow]);
         let mut orders = waiting.jobs.iter().map(|(order, _)| order);
         let index = orders.position(|order| flows.insert(order.flow) && order.may_pass)?;
+        waiting.outdated -= usize::from(index < waiting.outdated);
         waiting.jobs.remove(index).map(|(_, job)| job)
+    }
+
+    /// Notes that the jobs which wait now were meant for a former account with this name. They still run, and
+    /// can ask [`Self::is_running_outdated`].
+    pub fn outdate_waiting(&self, account: &str) {
+        if let Some(mut queue) = self.queues.get_mut(account) {
+            let waiting = queue.value_mut().get_mut();
+            waiting.outdated = waiting.jobs.len();
+        }
+    }
+
+    /// Whether the account's running job was waiting at a call of [`Self::outdate_waiting`].
+    pub fn is_running_outdated(&self, account: &str) -> bool {
+        self.queues.get(account).is_some_and(|queue| queue.lock().is_running_outdated)
     }
 
     /// Whether the account has unfinished jobs.
@@ -218,6 +236,8 @@ impl AccountQueues {
             let waiting = queue.get_mut();
             if let Some((order, next)) = waiting.jobs.pop_front() {
                 waiting.running_flow = order.flow;
+                waiting.is_running_outdated = waiting.outdated > 0;
+                waiting.outdated = waiting.outdated.saturating_sub(1);
                 job = Some(next);
             }
             job.is_none()
@@ -267,6 +287,21 @@ mod tests {
         while !queues.queues.is_empty() {
             tokio::task::yield_now().await;
         }
+    }
+
+    #[tokio::test]
+    async fn only_jobs_that_were_waiting_are_outdated() {
+        let queues = Arc::<AccountQueues>::default();
+        let push = || {
+            let ((answer, answered), shared) = (oneshot::channel(), Arc::clone(&queues));
+            let job = async move { answer.send(shared.is_running_outdated("a")).expect("awaited") };
+            queues.push("a", job).expect("the queue is not full");
+            answered
+        };
+        let [first, second] = [push(), push()];
+        queues.outdate_waiting("a");
+        let later = push();
+        assert_eq!([first.await, second.await, later.await], [Ok(true), Ok(true), Ok(false)]);
     }
 
     #[tokio::test]

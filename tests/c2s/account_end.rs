@@ -111,7 +111,7 @@ fn newcomer_has_no_affiliation_in_any_room_and_bans_stay() {
 
 #[test]
 fn removal_is_continued_when_the_node_that_began_it_is_killed() {
-    simulated!();
+    simulated!(0..12);
     let mut nodes = with_accounts(3, "", &["romeo"]);
     let rooms = ["one", "two", "three", "four"];
     let mut romeo = log_in(&nodes.list[0], "romeo", "secret", "a");

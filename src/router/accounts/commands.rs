@@ -132,6 +132,7 @@ impl AccountCommands {
             return Err(ChangeError::Exists.into());
         }
         self.router.removal.free_name(account).await?;
+        self.router.account_queues.outdate_waiting(account.as_str());
         let adding = self.modules.accounts.add(account, credentials, asked_millis);
         let confirmation = self.modules.sessions.events.creation(account, adding).await??;
         info!(%account, "account added");

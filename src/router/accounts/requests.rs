@@ -15,7 +15,7 @@ use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
-use jabiru_util::{debug, warn};
+use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
@@ -46,6 +46,17 @@ fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
         sessions.iter().any(|entry| *entry.row.jid == *from.as_str())
     };
     from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
+}
+
+/// Whether the sender's account was created while `stanza` waited in that account's queue. The stanza then comes
+/// from a removed account of the same name, and must not change or read the new one.
+fn is_from_former_account(router: &Router, stanza: &Stanza) -> bool {
+    let account = stanza.from.as_ref().map_or("", Jid::bare_str);
+    let is_former = router.account_queues.is_running_outdated(account);
+    if is_former {
+        info!(%account, "dropping a request: its account was deleted and created again");
+    }
+    is_former
 }
 
 /// Whether `stanza` asks for a change that other devices hear of only through pushes or events. If the node
@@ -381,9 +392,15 @@ impl Router {
         F: Future<Output = ()> + Send + 'static,
     {
         let router = self.shared();
+        let is_from_own_client = (stanza.from.as_ref())
+            .is_some_and(|from| from.resource().is_some() && from.bare_str() == account);
         let queued =
             self.account_queues.push_with(account, (stanza, context), |(stanza, context)| {
                 as_request(async move {
+                    if is_from_own_client && is_from_former_account(&router, &stanza) {
+                        // no answer: the session has ended, and one of the new account may have its address
+                        return context.token.delivered();
+                    }
                     // if the job is aborted, a recoverable stanza is handled again, so it needs no error
                     let needs_error = !context.token.is_recoverable();
                     let reply_duty =
