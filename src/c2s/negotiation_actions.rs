@@ -25,6 +25,7 @@ use jabiru_xmpp::namespaces::FAST;
 use crate::login_state::LoginState;
 use crate::negotiation::{InlineFeatures, LOGIN_OUTDATED, SaslAccountLookup, VerifiedFastToken};
 use crate::pending_client::PendingClient;
+use crate::stream::login_pause::PauseBefore;
 use crate::stream::stream_management::EnableRequest;
 
 impl PendingClient<'_> {
@@ -164,6 +165,7 @@ impl PendingClient<'_> {
         self.note_login_state(&login.account)?;
         let lifetime = self.listener.config.token_time_max.get();
         let (server_proof, new_token) = self.listener.accounts.redeem(login, lifetime).await?;
+        self.has_unbound_token = login.proof.mechanism == TokenMechanism::None;
         Ok(VerifiedFastToken {
             server_proof,
             new_token: new_token.as_ref().map_or_else(Bytes::new, token_element),
@@ -243,6 +245,7 @@ impl PendingClient<'_> {
         let (stream_management, enabled) =
             self.listener.enable_stream_management(session, request, lang);
         self.stream_management = Some((stream_management, 0));
+        self.pause = Some(PauseBefore::Stanza);
         enabled
     }
 }

@@ -43,6 +43,7 @@ use crate::negotiation::{
     ClientChannel, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     EstablishedClientStream, SaslAccountLookup,
 };
+use crate::stream::login_pause::{LoginPause, PauseBefore};
 use crate::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
 use crate::stream::{BoundClient, C2sStream};
 
@@ -85,6 +86,10 @@ pub struct PendingClient<'a> {
     /// The state of stream management, if the client has enabled it. The number says how many
     /// stanzas the client has received: the `h` of its `<resume/>`, or 0 for a new session.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
+    /// What has to wait after `<success/>`, if the login has enabled or resumed stream management.
+    pub(super) pause: Option<PauseBefore>,
+    /// Whether the client has logged in with a token without channel binding.
+    pub(super) has_unbound_token: bool,
     /// The state of the account when the last attempt to authenticate began.
     pub(super) login_state: Option<LoginState>,
     /// The temporary passwords that the account had when it was looked up for the login.
@@ -145,6 +150,8 @@ impl<'a> PendingClient<'a> {
             session: None,
             transfer: None,
             stream_management: None,
+            pause: None,
+            has_unbound_token: false,
             login_state: None,
             temporary_passwords: Vec::new(),
             has_temporary_password: false,
@@ -223,17 +230,19 @@ impl<'a> PendingClient<'a> {
         session: Arc<BoundSession>,
         established: EstablishedClientStream,
     ) -> C2sStream<'a> {
-        let Self { listener, framer, stream_management, has_temporary_password, .. } = self;
+        let Self { listener, framer, stream_management, has_temporary_password, pause, .. } = self;
         let stream_management =
             stream_management.map(|(stream_management, _)| Box::new(stream_management));
         let flow_control = listener.flow_control(&session.jid.bare());
         let lang = established.lang.map(Into::into);
+        let login_pause = LoginPause::begin(session.outbox(), pause);
         C2sStream {
             listener,
             session,
             framer,
             lang,
             stream_management,
+            login_pause,
             flow_control,
             has_temporary_password,
             undecided: None,

@@ -31,6 +31,7 @@ use crate::listener::C2sListener;
 use crate::negotiation::{ClientResumeRequest, ResumedClientStream};
 use crate::pending_client::PendingClient;
 use crate::stream::C2sStream;
+use crate::stream::login_pause::PauseBefore;
 use crate::stream::stream_management::StreamManagementState;
 use crate::stream_search::{FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking};
 use crate::suspended_stream::SuspendedC2sStream;
@@ -109,11 +110,13 @@ impl PendingClient<'_> {
             self.check_login_state(&account).ok().map(|()| account)
         };
         let account = account.ok_or_else(|| ack::failed("item-not-found"))?;
-        let Some((session, mut state)) = self.claim_stream(&account, &request, socket).await?
-        else {
+        let Some((session, state)) = self.claim_stream(&account, &request, socket).await? else {
             return Ok(None);
         };
-        state.is_resumed_inline = request.is_inline;
+        if request.is_inline {
+            let is_slow = self.has_unbound_token;
+            self.pause = Some(if is_slow { PauseBefore::Stanza } else { PauseBefore::Request });
+        }
         info!(jid = %session.jid, session = session.number, address = %session.address(), "session resumed");
         let resumed_element = ack::resumed(&request.id, state.client_tokens.received_count());
         if is_guest(session.jid.as_str()) {
@@ -245,9 +248,7 @@ impl C2sListener {
             return None;
         }
         let entry = self.make_resumable(&session, request.id.clone());
-        if request.is_inline {
-            client_tokens.defer_question();
-        } else if let Some(id) = question {
+        if let Some(id) = question {
             // Queue a ping to find out when the client has finished repeating stanzas: it answers only after
             // them. The ping goes behind the predecessor's stanzas. A silent node might have those stanzas
             // too, and they must have the same positions in the stream on both nodes.

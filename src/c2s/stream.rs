@@ -2,6 +2,7 @@
 //! to the client.
 
 pub mod client_flow_control;
+pub(super) mod login_pause;
 pub(super) mod stream_management;
 mod thaw;
 pub(super) mod undecided_input;
@@ -26,7 +27,6 @@ use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
-use jabiru_session_manager::session_backups::{ping, silence_markers};
 use jabiru_session_manager::stream_life::StreamEvent;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::{fault, spawn_on};
@@ -45,6 +45,7 @@ use tokio::time::timeout;
 use crate::listener::C2sListener;
 use crate::negotiation::states::not_a_stanza;
 use crate::stream::client_flow_control::ClientFlowControl;
+use crate::stream::login_pause::LoginPause;
 use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_ack};
 use crate::stream::thaw::next_event;
 use crate::stream::undecided_input::UndecidedInput;
@@ -66,6 +67,8 @@ pub struct C2sStream<'a> {
     pub lang: Option<Box<str>>,
     /// State of stream management, if it is enabled.
     pub(super) stream_management: Option<Box<StreamManagementState>>,
+    /// Keeps stanzas from following `<success/>` too closely.
+    pub(super) login_pause: LoginPause,
     /// Decides when the server may read from the client.
     pub(super) flow_control: ClientFlowControl,
     /// Whether the client has logged in with a temporary password.
@@ -282,7 +285,6 @@ impl C2sStream<'_> {
         let mut takeover = pin!(wait_for_takeover(None));
         let mut is_resumable = false;
         loop {
-            let mut is_marker_held = false;
             let entry =
                 self.stream_management.as_ref().and_then(|state| state.resumption_entry.as_ref());
             if let Some(entry) = entry.filter(|_| !is_resumable) {
@@ -299,36 +301,30 @@ impl C2sStream<'_> {
                         Box::pin(resumption.wait_until_settled(self.session.number)).await;
                     }
                     self.session.stamp_waiting();
-                    if self.stream_management.as_ref().is_some_and(|state| state.is_resumed_inline)
-                    {
-                        silence_markers(&self.session);
-                    }
-                    is_marker_held = self.session.stream.facts(|it| it.fork).flatten().is_some()
-                        && self.stream_management.as_ref().is_some_and(|it| it.is_enabled_inline);
                 }
             }
             let mut pause = self.read_pause();
             let standstill = &self.listener.cluster.standstill;
-            let mut event = if is_marker_held {
-                Box::pin(self.finish_inline_login(connection)).await
-            } else {
-                tokio::select! {
-                    () = &mut takeover => return self.end_by_takeover(),
-                    () = &mut shutdown => {
-                        let error = self.listener.draining.shutdown_error();
-                        if self.listener.draining.is_left_to_backup(&self.session) {
-                            self.session.stream.apply(StreamEvent::Leave);
-                            return C2sStreamEnd::ResumedElsewhere;
-                        }
-                        self.listener.sessions.move_away(&self.session, &error);
-                        return C2sStreamEnd::Redirected;
+            let mut event = tokio::select! {
+                () = &mut takeover => return self.end_by_takeover(),
+                () = &mut shutdown => {
+                    let error = self.listener.draining.shutdown_error();
+                    if self.listener.draining.is_left_to_backup(&self.session) {
+                        self.session.stream.apply(StreamEvent::Leave);
+                        return C2sStreamEnd::ResumedElsewhere;
                     }
-                    () = wait_for_overdue_ack(self.stream_management.as_mut()) => {
-                        self.send_overdue_ack();
-                        continue;
-                    }
-                    event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
+                    self.listener.sessions.move_away(&self.session, &error);
+                    return C2sStreamEnd::Redirected;
                 }
+                () = wait_for_overdue_ack(self.stream_management.as_mut()) => {
+                    self.send_overdue_ack();
+                    continue;
+                }
+                () = self.login_pause.expired() => {
+                    self.login_pause.end(self.session.outbox());
+                    continue;
+                }
+                event = next_event(connection, &self.session, standstill, &mut pause, &mut self.undecided) => event,
             };
             if standstill.is_unsettled() {
                 // stop waiting for `takeover` here: that signal wakes only one waiter, and
@@ -368,21 +364,6 @@ impl C2sStream<'_> {
         }
     }
 
-    /// Writes `<success/>` without the stanzas behind it, and waits for the client to speak. xmpp.js would
-    /// miscount a stanza that arrives while it verifies `<success/>`.
-    async fn finish_inline_login(
-        &mut self,
-        connection: &mut StreamConnection<DeliveryToken>,
-    ) -> io::Result<Option<ConnectionEvent>> {
-        let mut items = self.session.outbox().take_ready();
-        let count = items.iter().take_while(|item| !item.class.is_stanza()).count();
-        self.session.outbox().put_back(items.split_off(count));
-        let success = Outbox::new(0);
-        success.put_back(items);
-        connection.flush(&success).await?;
-        timeout(stream_management::ACK_DELAY_MAX, connection.read()).await.ok().transpose()
-    }
-
     /// Processes what a client still sends after the server has asked it to reconnect, until the
     /// client closes its stream or connection.
     async fn read_until_close(&mut self, connection: &mut StreamConnection<DeliveryToken>) {
@@ -408,17 +389,15 @@ impl C2sStream<'_> {
             }
         }
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
-        // After a resumption, the server may ping the client to find out when it has finished repeating
-        // stanzas. With SASL2, the ping is sent only once the client has processed `<resumed/>`. The client
-        // shows that by sending any element other than `<a/>`.
-        let mut has_spoken = false;
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
                 Ok(None) => break Ok(()),
                 Ok(Some(Frame::Element(raw))) => {
                     (bytes, elements) = (bytes + raw.bytes.len(), elements + 1);
                     stanzas += u64::from(is_stanza(&raw.bytes));
-                    has_spoken = has_spoken || stanzas > 0 || raw.name() != "a";
+                    if stanzas > 0 || raw.name() != "a" {
+                        self.login_pause.end(self.session.outbox());
+                    }
                     let raw = if is_filtered { self.hold_if_undecided(raw) } else { Some(raw) };
                     let Some(raw) = raw else { continue };
                     if let Err(error) = self.process_stanza(raw, Verdict::Allow, connection) {
@@ -434,9 +413,6 @@ impl C2sStream<'_> {
         };
         if let Some(mirror) = self.session.mirror() {
             mirror.client_tokens.note_processed();
-            if has_spoken && let Some(id) = mirror.client_tokens.take_deferred_question() {
-                self.session.hold_again(ping(&self.session, &id), None);
-            }
         }
         // the counters are shared between tasks, so they are updated once per read, not once per element
         self.listener.stanzas.increment(stanzas);

@@ -137,6 +137,9 @@ pub enum OutboxAction {
     Finish(Bytes),
 }
 
+/// Selects items by their bytes.
+pub type ItemTest = fn(&[u8]) -> bool;
+
 /// A bounded queue with any number of writers and one reader, the connection.
 #[derive(Debug)]
 pub struct Outbox<T> {
@@ -159,6 +162,8 @@ struct OutboxQueue<T> {
     /// The flows of the items in `held_back`. Stale while that is empty.
     held_flows: BTreeSet<u64>,
     hold_count: usize,
+    /// See [`Outbox::pause_before`].
+    must_wait: Option<ItemTest>,
     /// Whether the connection has ended and [`Outbox::take_separately`] was called. Held-back items
     /// then stay in `held_back` until a caller takes them out.
     is_detached: bool,
@@ -215,6 +220,7 @@ impl<T> Outbox<T> {
             held_back: VecDeque::new(),
             held_flows: BTreeSet::new(),
             hold_count: 0,
+            must_wait: None,
             is_detached: false,
             bytes: 0,
             returned_bytes: 0,
@@ -556,6 +562,14 @@ impl<T> Outbox<T> {
         queue.bytes = queue.bytes.saturating_sub(former_bytes).saturating_add(bytes);
     }
 
+    /// Makes the connection stop before the first item that passes `must_wait`, until this is called with
+    /// `None` or the stream ends. No item overtakes that one, so the tap is not told.
+    pub fn pause_before(&self, must_wait: Option<ItemTest>) {
+        let mut queue = self.queue.lock();
+        queue.must_wait = must_wait;
+        queue.wake_reader();
+    }
+
     /// Removes and returns the items that are not held back.
     pub fn take_ready(&self) -> Vec<OutboxItem<T>> {
         let mut queue = self.queue.lock();
@@ -628,7 +642,9 @@ impl<T> Outbox<T> {
     ) -> Poll<OutboxAction> {
         let mut queue = self.queue.lock();
         queue.is_wake_planned = false;
-        if queue.items.is_empty() {
+        let must_wait = queue.must_wait.filter(|_| matches!(queue.state, OutboxState::Open));
+        let waits = |item: &OutboxItem<T>| must_wait.is_some_and(|test| test(&item.bytes));
+        if queue.items.front().is_none_or(waits) {
             return match &queue.state {
                 OutboxState::Finishing(last) => Poll::Ready(OutboxAction::Finish(last.clone())),
                 OutboxState::Closed => Poll::Ready(OutboxAction::Finish(Bytes::new())),
@@ -640,7 +656,7 @@ impl<T> Outbox<T> {
         }
         let (mut count, mut bytes) = (0, 0);
         for item in queue.items.iter().take(items_max.clamp(1, ITEMS_PER_WRITE_MAX)) {
-            if count > 0 && bytes + item.bytes.len() > BYTES_PER_WRITE_MAX {
+            if count > 0 && (bytes + item.bytes.len() > BYTES_PER_WRITE_MAX || waits(item)) {
                 break;
             }
             count += 1;
@@ -789,6 +805,21 @@ mod tests {
             std::thread::scope(|scope| drop(scope.spawn(|| push("b"))));
         });
         assert_eq!(reader.0.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn pause_keeps_the_order_and_lasts_until_it_is_lifted_or_the_stream_ends() {
+        let ends: [fn(&Outbox<u8>); 2] = [|it| it.pause_before(None), |it| it.finish("z".into())];
+        for end in ends {
+            let outbox = Outbox::new(100);
+            outbox.pause_before(Some(|bytes| bytes == b"b"));
+            for item in ["a", "b", "c"] {
+                outbox.push(item.into(), 0).expect("room");
+            }
+            assert_eq!([take(&outbox), take(&outbox)], ["a", "wait"]);
+            end(&outbox);
+            assert_eq!(take(&outbox), "b c");
+        }
     }
 
     fn take(outbox: &Outbox<u8>) -> String {

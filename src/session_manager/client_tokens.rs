@@ -131,8 +131,6 @@ struct Resending {
     /// The random part of the id of the ping that follows `<resumed/>`. A resumed client might also resend
     /// its answers to earlier pings, and this number tells them from the answer to this ping.
     question: u64,
-    /// Whether the ping has yet to be sent.
-    is_deferred: bool,
 }
 
 /// Responsibility for delivering a message from a client. It ends with a call of [`Self::done`]. If
@@ -336,22 +334,8 @@ impl ClientTokens {
         let question = rand::random();
         let mut count = self.lock();
         let last = count.received + RESENT_MAX;
-        count.resending = Some(Resending { last, question, is_deferred: false });
+        count.resending = Some(Resending { last, question });
         format!("{QUESTION_PREFIX}{question:x}")
-    }
-
-    /// Postpones the ping that follows `<resumed/>`, if any, until [`Self::take_deferred_question`].
-    pub fn defer_question(&self) {
-        if let Some(resending) = &mut self.lock().resending {
-            resending.is_deferred = true;
-        }
-    }
-
-    /// Returns the id of the ping that [`Self::defer_question`] has postponed. Later calls return `None`.
-    pub fn take_deferred_question(&self) -> Option<String> {
-        let mut count = self.lock();
-        let Resending { question, is_deferred, .. } = count.resending.as_mut()?;
-        std::mem::take(is_deferred).then(|| format!("{QUESTION_PREFIX}{question:x}"))
     }
 
     /// Notes that the client's latest stanza answers the request `id`. If that request is the ping that

@@ -369,22 +369,15 @@ fn begin_copy(session: &BoundSession, link: Option<Arc<BackupLink>>) {
 
 /// A ping (XEP-0199) from the server to the client of `session`.
 pub fn ping(session: &BoundSession, id: &str) -> OutboxItem<DeliveryToken> {
-    OutboxItem::from(iq_to(session, IqType::Get, id, format!("<ping xmlns='{PING}'/>").into()))
+    let (from, to) = (Jid::parse(session.jid.domain()).ok(), session.jid.as_jid().clone());
+    let payload = format!("<ping xmlns='{PING}'/>").into();
+    let iq = Stanza::new(Kind::Iq(IqType::Get), from, Some(to), payload);
+    OutboxItem::from(Stanza { id: Some(id.into()), ..iq }.write())
 }
 
-fn iq_to(session: &BoundSession, kind: IqType, id: &str, payload: Bytes) -> Bytes {
-    let from = Jid::parse(session.jid.domain()).ok();
-    let iq = Stanza::new(Kind::Iq(kind), from, Some(session.jid.as_jid().clone()), payload);
-    Stanza { id: Some(id.into()), ..iq }.write()
-}
-
-/// Replaces each queued marker ping ([`MARKER_ID`]) with an IQ result. The result raises the client's count
-/// just as the ping would, but the client does not answer it.
-pub fn silence_markers(session: &BoundSession) {
-    let marker = ping(session, MARKER_ID).bytes;
-    session.outbox().change_ready(|items| {
-        for item in items.iter_mut().filter(|item| item.bytes == marker) {
-            item.bytes = iq_to(session, IqType::Result, MARKER_ID, Bytes::new());
-        }
-    });
+/// Whether `stanza` is such a [`ping`]. It has a meaning only in the stream for which it was made.
+pub fn is_ping_of_stream(stanza: &Stanza) -> bool {
+    stanza.kind.is_request()
+        && stanza.child.as_ref().is_some_and(|child| &*child.ns == PING)
+        && (stanza.from.iter().zip(&stanza.to)).any(|(from, to)| from.as_str() == to.domain())
 }

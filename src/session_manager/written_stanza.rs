@@ -33,6 +33,12 @@ pub fn is_temporary_message_error(stanza: &Bytes) -> bool {
         && Stanza::parse_to_inspect(stanza.clone()).is_ok_and(|error| error.is_temporary_refusal())
 }
 
+/// Whether `stanza` is an IQ of type `get` or `set`.
+pub fn is_request(stanza: &[u8]) -> bool {
+    StanzaClass::of(stanza).is_iq()
+        && matches!(written_attribute(stanza, b" type='"), b"get" | b"set")
+}
+
 /// Whether `stanza` is an answer to a session's IQ request, or a push of its roster or block list. Such a
 /// stanza must not go to the client's next session, which would mistake it for the answer to its own request
 /// with the same id, or for the latest state of the list.

@@ -68,12 +68,6 @@ pub(crate) struct StreamManagementState {
     pub(crate) client_tokens: Arc<ClientTokens>,
     /// The stream's entry in the table of resumable streams, if the client has requested resumption.
     pub(crate) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
-    /// Whether the client has resumed as part of its login (XEP-0388). If so, the server must not send a ping
-    /// directly after `<success/>`. xmpp.js would answer the ping while it is still verifying `<success/>`.
-    /// It would not count its answer, and would send the answer before the stanzas that it repeats.
-    pub(crate) is_resumed_inline: bool,
-    /// Whether the client has enabled resumption as part of its login (XEP-0386).
-    pub(super) is_enabled_inline: bool,
     /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
     /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
@@ -106,8 +100,6 @@ impl StreamManagementState {
         Self {
             client_tokens,
             resumption_entry,
-            is_resumed_inline: false,
-            is_enabled_inline: false,
             ack_due: None,
             ack_timer: AnswerTimer::default(),
             acknowledged: None,
@@ -319,8 +311,7 @@ impl C2sListener {
         session.begin_stream(facts, mirror, (!request.is_inline).then(|| enabled.clone()));
         self.sessions.set_flag(session, RESUMABLE, true);
         self.router.adoption.backups.fill(session);
-        let state = StreamManagementState::new(client_tokens, Some(entry));
-        (StreamManagementState { is_enabled_inline: request.is_inline, ..state }, enabled)
+        (StreamManagementState::new(client_tokens, Some(entry)), enabled)
     }
 
     /// Adds the stream `id` of `session` to this node's table of resumable streams. `None` if that is full.

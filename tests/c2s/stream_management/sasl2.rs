@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru::sasl::hash::HashFunction;
-use jabiru_simulator::simulated;
+use jabiru_simulator::{seed, simulated};
 
 use super::{SM, attribute, juliet, message_numbers, send_numbered, start};
 use crate::support::raw::Raw;
@@ -129,13 +129,14 @@ fn check_no_ping_follows_success(is_frozen: bool) {
     let mut romeo = with_password(&nodes, 1, &resume);
     let again = read_success(&mut romeo);
     assert!(again.contains("<resumed"), "{again}");
-    let mut juliet = juliet(&nodes, 1);
-    send_numbered(&mut juliet, &own, 1);
-    let received = romeo.read_more_until(again, "word 1.");
-    assert!(!received.contains("urn:xmpp:ping"), "{received}");
-    assert!(!is_frozen || received.contains("id='backup'"), "{received}");
+    romeo.send(format!("<a xmlns='{SM}' h='0'/>").as_bytes());
+    let received = again + romeo.read_available().as_str();
+    assert!(!received.contains("<iq"), "{received}");
     romeo.send(format!("<r xmlns='{SM}'/>").as_bytes());
-    romeo.read_until("id='resumed-");
+    let received = romeo.read_until("id='resumed-");
+    assert!(!is_frozen || received.contains("id='backup'"), "{received}");
+    send_numbered(&mut juliet(&nodes, 1), &own, 1);
+    romeo.read_until("word 1.");
 }
 
 #[test]
@@ -148,6 +149,49 @@ fn sasl2_resumption_after_a_kill_gets_its_ping_when_the_client_has_spoken() {
 fn sasl2_resumption_after_a_freeze_gets_its_ping_when_the_client_has_spoken() {
     simulated!();
     check_no_ping_follows_success(true);
+}
+
+/// Odd seeds resume at the other node. With seeds 2 and 3, the client sends nothing afterwards.
+fn check_pause_after_resumption(has_token: bool) {
+    let nodes = start(2, "");
+    let mut romeo = with_password(&nodes, 0, &format!("{REQUEST_TOKEN}{}", new_session()));
+    let first = read_success(&mut romeo);
+    let (own, id, token) = (jid(&first), attribute(&first, " id"), attribute(&first, " token"));
+    drop(romeo);
+    let mut juliet = juliet(&nodes, 0);
+    send_numbered(&mut juliet, &own, 1);
+    let ping = format!("<iq type='get' id='there' to='{own}'><ping xmlns='urn:xmpp:ping'/></iq>");
+    juliet.send(ping.as_bytes());
+    send_numbered(&mut juliet, &own, 2);
+    juliet.read_available();
+    let (at, resume) = (seed() as usize % 2, format!("<resume xmlns='{SM}' h='0' previd='{id}'/>"));
+    let mut romeo = match has_token {
+        true => with_token(&nodes, at, "romeo", &token, &format!("{DEVICE}{FAST}{resume}")),
+        false => with_password(&nodes, at, &resume),
+    };
+    let early = read_success(&mut romeo) + romeo.read_available().as_str();
+    assert!(early.contains("<resumed") && !early.contains("<iq"), "{early}");
+    assert_eq!(message_numbers(&early), if has_token { &[][..] } else { &[1] });
+    let all = if seed() % 4 < 2 {
+        romeo.send(b"<active xmlns='urn:xmpp:csi:0'/>");
+        early + romeo.read_available().as_str()
+    } else {
+        romeo.read_more_until(early, "word 2.")
+    };
+    assert!(all.contains("id='there'") && message_numbers(&all) == [1, 2], "{all}");
+}
+
+#[test]
+fn sasl2_resumption_gets_a_request_when_the_client_has_spoken_or_stays_silent() {
+    simulated!(0..4);
+    check_pause_after_resumption(false);
+}
+
+/// An app on xmpp.js can send a receipt while the library still verifies the server's proof of the token.
+#[test]
+fn resumption_with_an_unbound_token_gets_no_stanza_behind_success() {
+    simulated!(0..4);
+    check_pause_after_resumption(true);
 }
 
 /// While xmpp.js verifies `<success/>`, it answers `<r/>` with the count of its previous stream.
