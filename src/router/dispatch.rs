@@ -16,6 +16,7 @@ use jabiru_session_manager::offline_rules::is_query_result;
 use jabiru_session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
+use jabiru_session_manager::session_backups::is_ping_of_stream;
 use jabiru_session_manager::written_stanza::written_attribute;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::{fault, spawn};
@@ -571,15 +572,16 @@ impl Router {
         }
     }
 
-    /// Routes a serialised stanza again. Drops results of archive queries, carbon copies (XEP-0280) and
-    /// events of rooms instead, because each of these was meant for one session only.
+    /// Routes a serialised stanza again. Drops results of archive queries, carbon copies (XEP-0280), events
+    /// of rooms and the server's pings instead, because each of these was meant for one session only.
     fn reroute_unless_own_copy(&self, bytes: Bytes, context: RouteContext) {
         let context = RouteContext { has_missed_session: true, ..context };
         self.parse_for_routing(bytes, context, |stanza, context| {
             let is_event = room_events::is_event(&stanza)
                 && stanza.from.iter().any(|from| self.modules.muc_domains.contains(from.domain()));
-            if is_from_own_account(&stanza) || is_query_result(&stanza) || is_event {
-                trace!("dropped a copy or a result for a session that has ended");
+            let is_copy_or_result = is_from_own_account(&stanza) || is_query_result(&stanza);
+            if is_copy_or_result || is_event || is_ping_of_stream(&stanza) {
+                trace!("dropped a copy, a result or a ping for a session that has ended");
                 return context.token.returned();
             }
             self.route_with(without_page_end(stanza), context);

@@ -314,16 +314,14 @@ impl SessionMirror {
         state.link.take_if(|_| has_messages)
     }
 
-    /// Deletes the copy.
+    /// Deletes the copy. Acknowledgements stay limited to the copy's count: a backup node that is cut off
+    /// still has the copy, and would tell the client that count.
     pub fn end(&self) {
-        {
-            let mut state = self.state.lock();
-            state.advance(CopyPhase::Ended);
-            if let Some(link) = state.link.take() {
-                link.push(self.number, CopyChange::End, Bytes::new());
-            }
+        let mut state = self.state.lock();
+        state.advance(CopyPhase::Ended);
+        if let Some(link) = state.link.take() {
+            link.push(self.number, CopyChange::End, Bytes::new());
         }
-        self.client_tokens.wait_for_mirror(false);
     }
 
     /// Ends `token` as forwarded when the backup node has all changes of the session so far. If that node is

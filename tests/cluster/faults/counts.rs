@@ -7,6 +7,7 @@ use jabiru_simulator::{seed, simulated};
 use super::interrupted_work::{GAP, cut_off, device, send_words};
 use super::net::TestNetwork;
 use super::session_copies::{FILLER, resume, start_in_backup_order};
+use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
@@ -87,6 +88,37 @@ fn count_does_not_go_back_if_a_stanza_is_sent_before_the_backup_node_is_missed()
     raise_count(&mut phone);
     wait_for_adoption(&nodes, backup);
     assert_eq!(ask_briefly(&mut phone, &nodes, backup), "failed");
+}
+
+/// The backup node does not learn that the server has ended the stream, and adopts the session.
+#[test]
+fn count_does_not_go_back_if_the_stream_ends_before_the_backup_node_is_missed() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    cut_off(&hosts, backup, &[own, third]);
+    phone.raw.send(&[FILLER, format!("<r xmlns='{SM}'/><unknown/>").as_bytes()].concat());
+    phone.read_until("</stream:stream>");
+    assert!(!phone.received.contains("h='5'"), "{}", phone.received);
+    wait_for_adoption(&nodes, backup);
+    assert_eq!(ask_briefly(&mut phone, &nodes, backup), "resumed 4");
+}
+
+/// A stanza before `<enabled/>` would make aioxmpp count more than the server.
+#[test]
+fn marker_does_not_follow_a_client_into_its_next_stream() {
+    simulated!();
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    let mut juliet = juliet(&nodes, own);
+    cut_off(&hosts, backup, &[own, third]);
+    phone.read_until("id='backup'");
+    send_numbered(&mut juliet, "romeo@localhost/phone", 1);
+    phone.read_until("word 1.");
+    let mut next = Raw::direct(&nodes.list[own]);
+    next.authenticate("romeo", "r0m30");
+    let bind = "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>phone</resource></bind>";
+    next.send(format!("<iq type='set' id='bind'>{bind}</iq><presence/>").as_bytes());
+    let received = next.read_until("word 1.");
+    assert!(received.contains("word 1.") && !received.contains("id='backup'"), "{received}");
 }
 
 #[test]
