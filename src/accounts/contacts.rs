@@ -325,6 +325,18 @@ impl ContactStore {
         Ok(own.is_some_and(|own| find(&own, contact).is_some_and(has)))
     }
 
+    /// Must precede a change that is computed from the state of a contact. After a standstill or a split, a
+    /// node is the account's home node again before it has the rows that it has missed.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the database cannot be read.
+    pub async fn refresh(&self, account: &BareJid) -> Result<(), StoreError> {
+        let tables = [ROSTER.schema(), SUBSCRIPTIONS.schema(), HANDLED.schema()];
+        // if a node does not answer, the change goes on without its rows, as during a split
+        let _ = self.durable.make_current(account.as_str(), &tables).await;
+        self.durable.refresh(account.as_str()).await
+    }
+
     /// One contact of an account, without the data of shared groups. If the account has no such
     /// contact, the result has neither a roster item nor a subscription.
     ///

@@ -120,7 +120,7 @@ impl Roster {
             return Err(StanzaError::from(StanzaCondition::NotAllowed)
                 .with_text("only operators change rosters on this server"));
         }
-        modules.durable.refresh(account.as_str()).await?;
+        modules.contacts.refresh(account).await?;
         let request = look_up_request(modules, (account, &jid), Author::Account);
         if request.was_handled() {
             return answer_again(modules, account, &jid, &request);

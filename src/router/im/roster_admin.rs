@@ -101,7 +101,7 @@ pub async fn set_with_subscription(
     };
     let set = async {
         let item = roster::read_item(config, item)?;
-        modules.durable.refresh(account.as_str()).await?;
+        modules.contacts.refresh(&account).await?;
         let before = modules.contacts.own_contact(&account, &contact)?.subscription;
         // Setting a state clears pending requests and pre-approvals. So if the subscription stays the same
         // and has any of these, `set_contact` gets `None`.

@@ -44,7 +44,7 @@ pub async fn send_request(
     is_repeated: bool,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((account, contact, _)) = parties(stanza) else { return Ok(Vec::new()) };
-    modules.durable.refresh(account.as_str()).await?;
+    modules.contacts.refresh(&account).await?;
     let marked = look_up_request(modules, (&account, &contact), Author::Account);
     send_marked(modules, stanza, is_repeated, &marked).await
 }
@@ -157,7 +157,7 @@ pub async fn receive_request(
     is_repeated: bool,
 ) -> Result<Vec<Effect>, StanzaError> {
     let Some((contact, account, _)) = parties(stanza) else { return Ok(Vec::new()) };
-    modules.durable.refresh(account.as_str()).await?;
+    modules.contacts.refresh(&account).await?;
     let marked = look_up_request(modules, (&account, &contact), Author::Contact);
     receive_marked(modules, config, stanza, is_repeated, &marked).await
 }
@@ -312,7 +312,7 @@ async fn save(
         Err(ChangeError::Conflict) => {}
         saved => return saved.map(|_| None),
     }
-    modules.durable.refresh(account.as_str()).await?;
+    modules.contacts.refresh(account).await?;
     let marked = marked.after_conflict(&modules.durable, account);
     let stored = modules.contacts.own_contact(account, &after.jid)?;
     let stands =

@@ -907,6 +907,24 @@ fn change_of_a_subscription_reaches_both_rosters_although_no_client_repeats_it()
     assert!(juliet.read_until(&push).contains(&push));
 }
 
+/// The thawed node is Romeo's home node again while its slow disk still lacks his request.
+#[test]
+fn approval_reaches_a_roster_whose_home_node_has_missed_the_request() {
+    simulated!(0..4);
+    let (_network, nodes, [home, other, third]) = start(ROMEO, "");
+    let mut juliet = contact(&nodes, other);
+    let mut phone = device(&nodes, other, "phone");
+    nodes.list[home].signal("-STOP");
+    nodes.wait_until_those_agree(&[other, third]);
+    phone.raw.send(b"<presence to='juliet@localhost' type='subscribe'/>");
+    juliet.read_until("type='subscribe'");
+    disk::set_sync_time(&nodes.list[home].folder, GAP);
+    nodes.list[home].signal("-CONT");
+    sleep(Duration::from_millis(30 * (seed() % 4)));
+    juliet.send(b"<presence to='romeo@localhost' type='subscribed'/>");
+    expect(&mut phone, "subscription='to'");
+}
+
 #[test]
 fn removal_of_an_account_ends_its_subscriptions_although_its_home_node_is_killed() {
     simulated!();
