@@ -355,7 +355,7 @@ impl RoomHandler<'_> {
     }
 
     fn reply_error(&mut self, error: StanzaError) {
-        self.step.refusal = (self.origin != Origin::User).then_some(error);
+        self.step.refusal = Some(error);
         let Some(mut answer) = stanzas::error_by(&self.input.stanza, error) else { return };
         if let Kind::Presence(_) = answer.kind {
             // this element tells the client that the error comes from a room

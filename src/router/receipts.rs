@@ -152,6 +152,17 @@ impl Receipts {
         });
     }
 
+    /// For a refused message whose error the caller sends itself. Returns the token for that error. When it
+    /// ends, the message counts as refused for the moment, so a stream that has ended does not confirm it.
+    pub fn refuse_afterwards(&self, context: RouteContext, error: StanzaError) -> DeliveryToken {
+        let ((guard, sent), router) = (oneshot::channel::<()>(), self.router.shared());
+        spawn(async move {
+            let _ = sent.await;
+            router.receipts.refuse(None, context, error.with_type(ErrorType::Wait));
+        });
+        DeliveryToken::default().with_transit(Transit::of(guard))
+    }
+
     /// Returns the token to use for a message that might wait long for the store. Usually that is `token`.
     ///
     /// Too many unacknowledged envelopes would hold up all traffic between two nodes. So above a limit, this

@@ -26,11 +26,17 @@ pub(crate) fn behind_tag(xml: &[u8]) -> &[u8] {
     memchr::memchr(b'>', xml).and_then(|end| xml.get(end + 1..)).unwrap_or_default()
 }
 
-/// [`Stanza::is_temporary_refusal`] for a written stanza. Only a message of type `error` is parsed.
+/// [`Stanza::is_temporary_refusal`] for a written stanza. A room's `not-acceptable` counts too: it says that
+/// the sender has to enter again. Only a message of type `error` is parsed.
 pub fn is_temporary_message_error(stanza: &Bytes) -> bool {
+    let is_temporary = |error: Stanza| {
+        error.is_temporary_refusal()
+            || error.from.is_some_and(|from| from.resource().is_none())
+                && memchr::memmem::find(&error.payload, b"<not-acceptable").is_some()
+    };
     StanzaClass::of(stanza).is_message()
         && written_attribute(stanza, b" type='") == b"error"
-        && Stanza::parse_to_inspect(stanza.clone()).is_ok_and(|error| error.is_temporary_refusal())
+        && Stanza::parse_to_inspect(stanza.clone()).is_ok_and(is_temporary)
 }
 
 /// Whether `stanza` is an IQ of type `get` or `set`.

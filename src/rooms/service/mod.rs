@@ -553,8 +553,12 @@ impl MucService {
         };
         match step {
             Ok(step) => {
+                let token = match step.refusal.filter(|error| is_worth_repeating(&input, *error)) {
+                    Some(error) => self.router.receipts.refuse_afterwards(context, error),
+                    None => context.token,
+                };
                 let query = step.archive_access.map(|visibility| (input.stanza, visibility));
-                Payer::follow_up(payer, self.conclude_step(name, step, context.token, query)).await;
+                Payer::follow_up(payer, self.conclude_step(name, step, token, query)).await;
             }
             Err(error) => {
                 if Box::pin(self.is_withdrawn(&input.stanza, keeper)).await {
@@ -953,4 +957,10 @@ fn unavailable() -> StanzaError {
 /// Whether a room need not be in memory: it does not exist, or all of it is on disk.
 fn is_unused(state: &RoomState) -> bool {
     (!state.exists() || state.is_idle()) && !state.home.awaits_store
+}
+
+/// Whether the room has refused a message that it may accept later, or after its sender has entered again.
+fn is_worth_repeating(input: &RoomInput, error: StanzaError) -> bool {
+    is_to_occupants(&input.stanza)
+        && (error.kind == ErrorType::Wait || error.condition == StanzaCondition::NotAcceptable)
 }

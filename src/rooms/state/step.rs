@@ -253,7 +253,7 @@ pub struct RoomStep {
     /// The version of the list of affiliations (XEP-0463), for the session that enters.
     #[serde(skip)]
     pub list_version: Option<Box<str>>,
-    /// Why the room has refused an operator's request.
+    /// Why the room has refused the stanza. A user also gets the error, among the step's outputs.
     #[serde(skip)]
     pub refusal: Option<StanzaError>,
 }

@@ -2,6 +2,7 @@
 
 use std::thread::sleep;
 
+use jabiru::cluster::members::home_node::home_node;
 use jabiru_simulator::{seed, simulated};
 
 use super::interrupted_work::{GAP, cut_off, device, send_words};
@@ -191,6 +192,37 @@ fn client_that_has_missed_a_temporary_error_is_told_no_count_during_a_fork() {
     for at in [third, own] {
         assert_eq!(ask_briefly(&mut phone, &nodes, at), "failed");
     }
+}
+
+/// Juliet's room does not have the phone, so it refuses the phone's fifth stanza. With even seeds, the error
+/// waits in the queue when the session ends. With odd seeds, it comes afterwards, because the room's node
+/// stands still.
+#[test]
+fn refusal_does_not_confirm_a_message_that_a_room_has_refused() {
+    simulated!(0..4);
+    let (_hosts, nodes, [own, _, third], mut phone) = start_with_idle_phone();
+    let names = Vec::from_iter(nodes.list.iter().map(|node| node.name.parse().expect("a name")));
+    let mut rooms = (0..).map(|number| format!("hall{number}@conference.localhost"));
+    let is_at_third = |room: &String| home_node(room.as_bytes(), &names) == Some(&names[third]);
+    let room = rooms.find(is_at_third).expect("there are enough names");
+    let mut juliet = juliet(&nodes, own);
+    let muc = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    juliet.send(format!("<presence to='{room}/Juliet'>{muc}</presence>").as_bytes());
+    juliet.read_until("<subject");
+    let comes_late = seed() % 2 == 1;
+    if comes_late {
+        nodes.list[third].signal("-STOP");
+    }
+    send_words(&mut phone.raw, (&room, "groupchat"), 1..=1, GAP / 3);
+    phone.raw.send(b"<unknown/>");
+    let received = phone.raw.read_until("</stream:stream>");
+    assert_eq!(received.contains("<not-acceptable"), !comes_late, "{received}");
+    nodes.list[third].signal("-CONT");
+    sleep(GAP);
+    assert_eq!(
+        ask_briefly(&mut phone, &nodes, own),
+        if comes_late { "failed 4" } else { "failed" }
+    );
 }
 
 /// The copy on the third node counts five stanzas, and the copy on the silent backup node counts four.
