@@ -61,7 +61,8 @@ impl Run<'_> {
             sleep(UPLOAD_CLOSE_TIME);
             self.set_sync_time(&staying, SYNC_TIME);
         }
-        if orders.contains(&Order::Leave) {
+        // `leave` and `drain` fail unless another node serves
+        if orders.iter().any(|order| *order != Order::Signal) {
             self.wait_until_disks_are_trusted(&staying);
         }
         let since = Instant::now();
