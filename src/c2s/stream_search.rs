@@ -1,10 +1,10 @@
 //! Finds the node that has a stream, and implements that node's side of a resumption: it describes the stream
 //! to the asking node, and then hands the stream over.
 //!
-//! A client's `<resume/>` waits while its session is being adopted or is reading its mailbox, or while a
-//! later session has the same address. It waits for at most half of `[c2s] negotiation_timeout`. A drain
-//! waits for the mailbox too, up to 10 s for each node that is asked to take the stream. If two open
-//! connections ask for the same stream, either can win.
+//! A client's `<resume/>` waits while its session is being adopted or is reading its mailbox, while its backup
+//! node does not answer, or while a later session has the same address. It waits for at most half of
+//! `[c2s] negotiation_timeout`. A drain waits for the mailbox too, up to 10 s for each node that is asked to
+//! take the stream. If two open connections ask for the same stream, either can win.
 //!
 //! After a node was killed, a client's count may exceed the copy's by up to 8,192. The server cannot check
 //! such a count. So if the client reports more stanzas than it has received, it misses some.
@@ -65,9 +65,9 @@ const TAKE: Service<StreamTaking, bool> =
 /// close the client's old connection. This is an unmeasured default.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// How long a resumption waits for the client's last messages to become safe, and for the backup node to
-/// answer. The client must send again the messages that are not safe by then. The time suffices to store a
-/// message that its recipient does not acknowledge, and to notice that the backup node is silent.
+/// How long a resumption waits for the client's last messages to become safe. The client must send again the
+/// messages that are not safe by then. The time suffices to store a message that its recipient does not
+/// acknowledge. A search waits as long again for the backup node, and is then repeated.
 const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// The pauses between searches for a stream that cannot be handed over yet. Unmeasured defaults.
@@ -429,15 +429,16 @@ impl C2sListener {
         if session.stream.is_being_adopted() || !is_resumable || is_undecided {
             return Some(StreamAnswer::Pending);
         }
-        let settled = async {
-            tokens.wait_until_safe().await;
-            // Check that the backup node still answers. An adopted session skips the check, because it may
-            // have to wait for its new copy until all other sessions have theirs.
-            if search.h.is_some() && facts.adoption().is_none() {
-                self.router.adoption.backups.check_backup(session).await;
-            }
-        };
-        let _ = timeout(SAFE_TIME_MAX, settled).await;
+        let _ = timeout(SAFE_TIME_MAX, tokens.wait_until_safe()).await;
+        // The backup node must answer or be given up, because it might tell the client a lower count. An
+        // adopted session skips the check: it may get its new copy only after all other sessions.
+        let check = self.router.adoption.backups.check_backup(session);
+        if search.h.is_some()
+            && facts.adoption().is_none()
+            && timeout(SAFE_TIME_MAX, check).await.is_err()
+        {
+            return Some(StreamAnswer::Pending);
+        }
         // During the waits above, the session may have been handed over, or begun to wait for a merge. The
         // client's count might then belong to the other session, so do not describe this one.
         if session.stream.awaits_merge() || session.stream.is_handed_over() {

@@ -91,6 +91,17 @@ fn count_does_not_go_back_if_a_stanza_is_sent_before_the_backup_node_is_missed()
     assert_eq!(ask_briefly(&mut phone, &nodes, backup), "failed");
 }
 
+/// The phone's node still gets gossip from the others, so it needs longer to give its backup node up.
+#[test]
+fn count_does_not_go_back_if_the_backup_node_is_missed_late() {
+    simulated!(0..4);
+    let (hosts, nodes, [own, backup, third], mut phone) = start_with_idle_phone();
+    hosts.cut(own, backup);
+    hosts.cut(own, third);
+    phone.raw.send(FILLER);
+    assert_eq!(ask_briefly(&mut phone, &nodes, own), "failed 5");
+}
+
 /// The backup node does not learn that the server has ended the stream, and adopts the session.
 #[test]
 fn count_does_not_go_back_if_the_stream_ends_before_the_backup_node_is_missed() {
