@@ -19,9 +19,8 @@ const DOUBT: &str = "count is in doubt";
 /// How long a successor waits for the queue of a lost predecessor, as in `router/adoption/absence.rs`.
 const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a handover can go on after `<resumed/>`, if the links have no delay: one beat, for which a
-/// busy node can keep a batch. Measured: more than 6.5 ms.
-const HANDOVER_REST_MAX: Duration = Duration::from_millis(10);
+/// How long a handover can go on after `<resumed/>`, if the links have no delay. Unmeasured default.
+const HANDOVER_REST_MAX: Duration = Duration::from_millis(5);
 
 /// How many link delays add to [`HANDOVER_REST_MAX`]. Measured with 40 ms: more than 3, and fewer than 8.
 const HANDOVER_REST_HOPS: u32 = 8;
