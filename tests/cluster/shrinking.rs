@@ -153,6 +153,40 @@ fn nodes_that_get_sigterm_together_leave_all_data_to_the_others() {
     cluster.expect_all_data();
 }
 
+/// The first node then counts as joining, until its disk has worked again for ten seconds.
+fn fail_first_disk(nodes: &Nodes) {
+    let node = &nodes.list[0];
+    disk::fail_writes(node.folder.join("data"), true);
+    nodes.list[1].jabiru(&["user", "add", "tybalt@localhost"], "secret");
+    wait_for("the store fails", || node.log().contains("the store has failed"));
+}
+
+#[test]
+fn nodes_that_stop_wait_for_a_node_whose_disk_has_just_recovered() {
+    simulated!(0..2);
+    let gap = Duration::from_millis([0, 400][seed() as usize % 2]);
+    let mut cluster = FilledCluster::start("-----");
+    fail_first_disk(&cluster.nodes);
+    let node = &cluster.nodes.list[0];
+    disk::fail_writes(node.folder.join("data"), false);
+    wait_for("the store recovers", || node.log().contains("the store works again"));
+    cluster.tell_from(1, gap, |node| node.signal("-TERM"));
+    cluster.wait_for_ends_from(1);
+    cluster.expect_all_data();
+}
+
+#[test]
+fn node_that_stops_while_the_only_other_disk_fails_says_that_it_has_not_handed_over() {
+    simulated!();
+    let mut nodes = Nodes::start(2);
+    fail_first_disk(&nodes);
+    let (node, begin) = (&mut nodes.list[1], Instant::now());
+    let printed = node.jabiru(&["stop"], "");
+    assert!(printed.contains("keep its data directory"), "{printed}");
+    assert_eq!(node.wait(), Some(0));
+    assert!(begin.elapsed() < Duration::from_secs(30), "{:?}", begin.elapsed());
+}
+
 #[test]
 fn nodes_that_stop_together_hand_over_to_nodes_with_the_older_protocol() {
     simulated!();

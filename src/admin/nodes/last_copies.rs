@@ -4,6 +4,7 @@
 //! The stopping node asks those that stay what they have, until each of its rows, records and files is
 //! on one of them. If it is the only node that goes, that is so at once, and it does not wait for
 //! the third copies. If no node stays, the whole cluster stops, and each node keeps its data.
+//! A joining node stays too, but it can take the data only once it serves.
 //!
 //! A node that has answered may be told to stop a moment later. That node then asks in turn, for all
 //! that it has.
@@ -25,7 +26,7 @@ use jabiru_store::log::replication::is_settled;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::info;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::Admin;
 use crate::nodes::hand_over::hand_over;
@@ -50,8 +51,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How often this node checks its own disk while it waits.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a node whose disk reports errors waits. A full disk can still be read, but a broken one
-/// cannot. This is an unmeasured default.
+/// How long a node waits if its own disk reports errors, or if only joining nodes stay. A full disk
+/// can still be read, but a broken one cannot. A node counts as joining while its disk fails, and
+/// for about ten seconds afterwards. This is an unmeasured default.
 const FAILED_DISK_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// What a node has of the data of a stopping node.
@@ -94,7 +96,7 @@ impl fmt::Display for LastCopies {
 ///
 /// # Errors
 /// [`LastCopies`] at the `deadline`, or earlier if the disk of this node does not work, or if the only
-/// nodes that may stay are out of reach.
+/// nodes that may stay are out of reach or do not begin to serve.
 pub async fn hand_over_last_copies(admin: &Admin, deadline: Instant) -> Result<(), LastCopies> {
     let mut left = LastCopies::unknown();
     let is_done = tokio::select! {
@@ -104,8 +106,9 @@ pub async fn hand_over_last_copies(admin: &Admin, deadline: Instant) -> Result<(
     };
     let members = admin.cluster.members();
     let has_failed = if staying(&members).count() == 1 {
-        // a node that is frozen or cut off has not stopped, so this is no stop of the whole cluster
-        admin.cluster.peers().iter().any(|peer| members.is_silent(peer.node.id))
+        // a node that is joining, frozen or cut off has not stopped, so the cluster goes on
+        is_another_joining(&members)
+            || admin.cluster.peers().iter().any(|peer| members.is_silent(peer.node.id))
     } else {
         !is_done
     };
@@ -121,6 +124,20 @@ pub fn do_others_go(admin: &Admin) -> bool {
 /// This node, and the members that can take its data and are not going.
 fn staying(members: &ClusterMembers) -> ClusterMembers {
     members.with_others(|other| is_settled(other) && !is_going(members, other))
+}
+
+fn is_another_joining(members: &ClusterMembers) -> bool {
+    members.others().any(|other| other.state == NodeState::Joining)
+}
+
+/// Returns the members as soon as one of the others can take data, or `None` if none will.
+async fn wait_for_a_taker(admin: &Admin) -> Option<Arc<ClusterMembers>> {
+    let mut members = admin.cluster.watch_members();
+    let is_decided = |members: &Arc<ClusterMembers>| {
+        staying(members).count() > 1 || !is_another_joining(members)
+    };
+    let members = timeout(FAILED_DISK_TIME_MAX, members.wait_for(is_decided)).await.ok()?.ok()?;
+    (staying(&members).count() > 1).then(|| Arc::clone(&members))
 }
 
 async fn wait_for_disk_fault(admin: &Admin) {
@@ -141,12 +158,8 @@ async fn wait_for_other_nodes(admin: &Admin, left: &mut LastCopies) {
     let mut comparing = BTreeSet::new();
     let mut pauses = POLL_PAUSES;
     let mut next_log = Instant::now() + FIRST_LOG_AFTER;
-    loop {
-        let members = admin.cluster.members();
+    while let Some(members) = wait_for_a_taker(admin).await {
         let staying = staying(&members);
-        if staying.count() == 1 {
-            return;
-        }
         if members.version() < Protocol::V6 {
             return hand_over_beside_older_nodes(admin, &members).await;
         }
