@@ -321,3 +321,38 @@ fn events_reach_a_session_that_has_become_available_during_its_fork() {
     let missing = Vec::from_iter(events.iter().filter(|id| !phone.received.contains(*id)));
     assert!(missing.is_empty(), "{missing:?}");
 }
+
+/// The first publication has reached the home node, and waits there behind another one for the disks.
+#[test]
+fn request_in_the_queue_of_a_frozen_home_node_is_not_carried_out_again() {
+    simulated!(0..4);
+    let (_network, nodes, [home, own, _]) = start("pubsub.localhost/news", "");
+    add_pubsub_node(&nodes.list[home], "news");
+    let mut other = Raw::direct(&nodes.list[own]);
+    other.bind("juliet", "jul13t", "other");
+    let mut juliet = User(juliet(&nodes, own), String::new());
+    nodes.wait_until_all_agree();
+    let publication = |id: &str, item: &str| {
+        let item = format!("<item id='{item}'><entry xmlns='urn:example'>{id}</entry></item>");
+        pubsub_set(id, SERVICE, &format!("<publish node='news'>{item}</publish>"))
+    };
+    for node in &nodes.list {
+        disk::set_sync_time(node.folder.join("data"), Duration::from_millis(100));
+    }
+    other.send(publication("ahead", "other").as_bytes());
+    // virtual time, in which a request reaches the home node
+    sleep(Duration::from_millis(20));
+    juliet.0.send(publication("first", "current").as_bytes());
+    sleep(Duration::from_millis(20));
+    nodes.list[home].signal("-STOP");
+    juliet.wait_for("id='first'");
+    juliet.0.send(publication("second", "current").as_bytes());
+    juliet.wait_for("id='second'");
+    nodes.list[home].signal("-CONT");
+    nodes.wait_until_all_agree();
+
+    let request = format!("<pubsub xmlns='{PUBSUB}'><items node='news'/></pubsub>");
+    let items = juliet.ask("get", SERVICE, &request);
+    assert!(items.contains(">second</entry>"), "{items}");
+    assert_eq!(juliet.1.matches("id='first'").count(), 1, "{}", juliet.1);
+}
