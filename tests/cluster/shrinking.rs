@@ -175,6 +175,41 @@ fn nodes_that_stop_wait_for_a_node_whose_disk_has_just_recovered() {
     cluster.expect_all_data();
 }
 
+/// The fast disks of the nodes that go are the first to store that the others have all records.
+#[test]
+fn remaining_disks_have_noted_the_hand_over_when_the_nodes_have_stopped() {
+    simulated!(0..4);
+    let mut nodes = Nodes::prepare_at(Placement::separate(6), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("nurse", "secret");
+    let mut nurse = log_in(&nodes.list[0], "nurse", "secret");
+    nurse.send(b"<message to='nurse@localhost/desk' type='chat'><body>note</body></message>");
+    nurse.read_until("</message>");
+    drop(nurse);
+    nodes.wait_until_all_agree();
+    let (staying, going) = nodes.list.split_at_mut(2);
+    for node in &*staying {
+        disk::set_sync_time(node.folder.join("data"), Duration::from_millis(300));
+    }
+    going.iter().for_each(|node| node.signal("-TERM"));
+    going.iter_mut().for_each(|node| assert_eq!(node.wait(), Some(0)));
+    staying.iter_mut().for_each(Node::lose_power);
+    for node in staying {
+        disk::set_sync_time(node.folder.join("data"), Duration::ZERO);
+        node.start();
+    }
+    for node in &nodes.list[..2] {
+        wait_for("the node is ready", || node.http("/readyz").contains(" 200 "));
+    }
+    let (_, status) = run_command(&nodes.list[0], &["status"]);
+    assert!(!status.contains("archives are out of reach"), "{status}");
+    let mut nurse = log_in(&nodes.list[0], "nurse", "secret");
+    nurse.send(b"<iq type='set' id='a'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    let archive = nurse.read_until("</iq>");
+    assert!(archive.contains("note</body>"), "{archive}");
+}
+
 #[test]
 fn node_that_stops_while_the_only_other_disk_fails_says_that_it_has_not_handed_over() {
     simulated!();

@@ -25,6 +25,7 @@ use jabiru_store::log::keepers::{COPIES, KeeperNodes, is_going};
 use jabiru_store::log::replication::is_settled;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::info;
+use jabiru_util::supervision::spawn;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -32,7 +33,8 @@ use crate::Admin;
 use crate::nodes::hand_over::hand_over;
 
 /// Asks a node what it has of the caller's data. With `true`, it first begins to compare its rows
-/// with the caller's. The answer is `None` if the node is stopping too.
+/// with the caller's. The answer waits until the node's disk has all rows that have reached it, and is
+/// `None` if the node is stopping too.
 const KEPT_DATA: Service<bool, Option<KeptData>> =
     Service::new(87, "copies of a stopping node", Codec::POSTCARD, Codec::POSTCARD)
         .repeatable()
@@ -205,6 +207,10 @@ async fn missing_rows_and_records(
 ) -> Vec<String> {
     let logs = admin.logs();
     logs.iter().flatten().for_each(|log| log.report_missed_records());
+    // Until the staying nodes have noted that they have the records, these would count as missing. This
+    // disk may be the first to have that note, so it is read before the questions, which wait for theirs.
+    let [needs_archives, needs_mailboxes] =
+        logs.map(|log| log.is_some_and(|log| log.counts_on_others_than(staying)));
     let key = |member: &ClusterMember| (member.node.id, member.arrival);
     let calls = staying.others().map(|other| {
         (other, admin.cluster.call(KEPT_DATA, other.node.id, &!comparing.contains(&key(other))))
@@ -220,9 +226,6 @@ async fn missing_rows_and_records(
     if !answers.iter().any(|(_, kept)| kept.has_rows) && !staying.others().all(takes_no_rows) {
         missing.push("rows".to_owned());
     }
-    // until the staying nodes have noted that they have the records, these would count as missing
-    let [needs_archives, needs_mailboxes] =
-        logs.map(|log| log.is_some_and(|log| log.counts_on_others_than(staying)));
     let [archives, mailboxes] =
         logs.map(|log| log.is_some_and(|log| log.log().last_id().is_some()));
     if needs_archives
@@ -289,7 +292,10 @@ pub(crate) fn serve(admin: &Arc<Admin>) {
         if begins {
             admin.durable.start_catch_up(node);
         }
-        reply.send(&admin.kept_data(node));
+        spawn(async move {
+            admin.durable.flush().await;
+            reply.send(&admin.kept_data(node));
+        });
     });
 }
 
