@@ -166,8 +166,9 @@ impl C2sStream<'_> {
                 | C2sStreamEnd::Lost(_)
         );
         // a draining or stopping node sends no stream error, because Gajim and Smack forget their session at
-        // any stream error, even at `see-other-host`
-        let is_leaving = client.session.stream.is_leaving();
+        // any stream error, even at `see-other-host`. A handover can also take a session that has replaced
+        // the one for which it began
+        let is_leaving = client.session.stream.is_leaving() || !client.listener.is_serving();
         // after a partly written stanza, further elements would be invalid XML
         let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
             && connection.is_between_items()

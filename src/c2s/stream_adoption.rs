@@ -128,6 +128,13 @@ impl C2sListener {
         }
     }
 
+    /// Whether this node neither drains nor stops.
+    pub(super) fn is_serving(&self) -> bool {
+        let members = self.cluster.members();
+        let state = members.get(members.me()).map(|me| me.state);
+        !matches!(state, Some(NodeState::Draining | NodeState::Leaving))
+    }
+
     async fn keep_stream(self: &Arc<Self>, owner: NodeId, account: BareJid, id: Box<str>) -> bool {
         let me = self.cluster.me().id;
         let is_leaving =

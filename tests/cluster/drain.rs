@@ -5,12 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jabiru_host::net::blocking::{TcpStream, UnixStream};
-use jabiru_simulator::{seed, simulated};
+use jabiru_simulator::{network, seed, simulated};
 
 use crate::crowd::name;
 use crate::support::raw::{HEADER, Raw, open_and_close};
-use crate::support::resumption::ResumableClient;
-use crate::support::{self, Node, Nodes, run, wait_for};
+use crate::support::resumption::{ResumableClient, SM};
+use crate::support::{self, Node, Nodes, Placement, run, wait_for};
 
 fn log_in(node: &Node, user: &str, resource: &str) -> Raw {
     let mut raw = Raw::direct(node);
@@ -332,6 +332,38 @@ fn later_drain_command_replaces_the_earlier_one() {
     wait_for("the second command fails", || second.has_ended_with(1));
     romeo.send(chat("romeo", "here").as_bytes());
     assert!(romeo.read_until("</message>").contains("id='here'"), "the session has stayed");
+}
+
+/// A load balancer has not noticed the drain yet. The handover of the stream is then still under way.
+#[test]
+fn client_that_resumes_at_the_draining_node_gets_no_stream_error() {
+    simulated!(0..12);
+    let mut nodes = Nodes::prepare_at(Placement::separate(3), "");
+    nodes.list.iter_mut().for_each(Node::start);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    let mut client = ResumableClient::online(&nodes, 0, "phone");
+    let hosts = Vec::from_iter(nodes.list.iter().map(|node| node.placement.host));
+    for from in &hosts {
+        for to in hosts.iter().filter(|to| *to != from) {
+            network::set_delay(*from, *to, Duration::from_millis(40));
+        }
+    }
+    thread::scope(|scope| {
+        scope.spawn(|| run_command(&nodes.list[0], &["drain", "--deadline=0s"]));
+        // virtual time: each seed meets another step of the handover
+        thread::sleep(Duration::from_millis(seed() % 12 * 25));
+        client.raw.tcp().shutdown(std::net::Shutdown::Both).ok();
+        let mut raw = Raw::direct(&nodes.list[0]);
+        raw.authenticate("romeo", "r0m30");
+        let resume =
+            format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", client.handled, client.id);
+        raw.send(resume.as_bytes());
+        let received = raw.read_until_closed();
+        assert!(!received.contains("<stream:error"), "{received}");
+    });
+    let answer = client.resume(&nodes, 1);
+    assert!(answer.contains("<resumed"), "{answer}");
 }
 
 /// Number of connections that create accounts.
