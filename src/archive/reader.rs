@@ -122,9 +122,9 @@ async fn read_complete_page(
         let request = MamQuery { query: restrict(request.query)?, ..request };
         let messages = &finder.messages;
         overlaps.extend(store.separations_in(messages)?);
-        let is_explained = |one: Option<ArchiveId>, next| match one {
-            Some(one) => messages.explains_gap(one, next),
-            None => messages.explains_beginning(next),
+        let is_explained = |one: Option<ArchiveId>, next, left_out| match one {
+            Some(one) => messages.explains_gap(one, next, left_out),
+            None => messages.explains_beginning(next, left_out),
         };
         // a client does not catch up by a search, and would show a repeated result twice
         let selected = if is_search {

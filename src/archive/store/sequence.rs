@@ -2,7 +2,7 @@
 //! nodes have written to it, and numbers that are left out show a hole. No I/O but the reads of
 //! the archive.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use jabiru_router::archive::id::ArchiveId;
@@ -148,25 +148,26 @@ pub(crate) fn may_lack_messages(others: usize, absent: usize) -> bool {
 
 /// Whether a number is left out within `page` or just before it. A node that was away gets new
 /// messages before it has fetched the older ones. If it is cut off in between, a client that reads
-/// across the hole would never ask for them again. `is_explained` says whether the numbers of two
-/// neighbours need not follow each other. The first message of the archive has `None` before it.
+/// across the hole would never ask for them again. `is_explained` says whether so many numbers may
+/// be missing between two neighbours. The first message of the archive has `None` before it.
 ///
 /// # Errors
 /// [`StoreError`].
 pub(crate) fn has_hole(
     reader: &impl ArchiveEntries,
     page: &ArchivePage,
-    is_explained: impl Fn(Option<ArchiveId>, ArchiveId) -> Result<bool, StoreError>,
+    is_explained: impl Fn(Option<ArchiveId>, ArchiveId, u64) -> Result<bool, StoreError>,
 ) -> Result<bool, StoreError> {
     let Some((first, last)) = page.entries.first().zip(page.entries.last()) else {
         return Ok(false);
     };
     let messages = read_numbers(reader, (first.id, last.id.next()), u64::MAX)?;
-    let numbers: HashSet<u64> = messages.iter().map(|(_, number)| *number).collect();
+    let numbers: BTreeSet<u64> = messages.iter().map(|(_, number)| *number).collect();
     let mut previous = None;
     for (id, number) in &messages {
-        let is_behind_gap = *id >= first.id && *number > 1 && !numbers.contains(&(number - 1));
-        if is_behind_gap && !is_explained(previous, *id)? {
+        let lower = numbers.range(..number).next_back().copied().unwrap_or(0);
+        let left_out = (number - lower).saturating_sub(1);
+        if *id >= first.id && left_out > 0 && !is_explained(previous, *id, left_out)? {
             return Ok(true);
         }
         previous = Some(*id);

@@ -161,7 +161,7 @@ fn page_across_a_missing_number_has_a_hole() {
         let page = RsmPosition::After(ArchiveId { micros: after, suffix: 0 });
         let query = ArchiveQuery { page, max: 2, ..ArchiveQuery::default() };
         let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
-        has_hole(&archive, &page, |_, _| Ok(false)).expect("in memory")
+        has_hole(&archive, &page, |_, _, _| Ok(false)).expect("in memory")
     };
     assert!(has_hole_after(&[1, 2, 5, 6], 2), "at the beginning of the page");
     assert!(has_hole_after(&[1, 2, 5, 6], 1), "within the page");
@@ -171,7 +171,23 @@ fn page_across_a_missing_number_has_a_hole() {
     let archive = Side([(ArchiveId { micros: 1, suffix: 0 }, 2)].into());
     let query = ArchiveQuery { max: 2, ..ArchiveQuery::default() };
     let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
-    assert_eq!(has_hole(&archive, &page, |_, _| Ok(false)), Ok(true), "before the first message");
+    assert_eq!(
+        has_hole(&archive, &page, |_, _, _| Ok(false)),
+        Ok(true),
+        "before the first message"
+    );
+}
+
+#[test]
+fn removal_explains_only_one_missing_number() {
+    let has_hole_with = |removed| {
+        let ids = (1..).map(|micros| ArchiveId { micros, suffix: 0 });
+        let archive = Side(ids.zip([1, 2, 5]).collect());
+        let query = ArchiveQuery { max: 9, ..ArchiveQuery::default() };
+        let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
+        has_hole(&archive, &page, |_, _, left_out| Ok(left_out <= removed)).expect("in memory")
+    };
+    assert_eq!([1, 2].map(has_hole_with), [true, false]);
 }
 
 #[test]

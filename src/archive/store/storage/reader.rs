@@ -1,6 +1,7 @@
 //! Reads the messages of one archive from this node's log and the database.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use jabiru_rooms::merge::namesakes::stored_reader;
@@ -105,25 +106,40 @@ impl ArchiveReader<'_> {
             || !self.log.records_with_removals(self.owner, place..=place, 1)?.is_empty())
     }
 
-    /// Whether numbers may be left out between two messages that follow each other: one of them
-    /// has a number from elsewhere, or a message between them was removed or lost.
-    pub(crate) fn explains_gap(&self, one: ArchiveId, next: ArchiveId) -> Result<bool, StoreError> {
-        let both =
-            self.log.records_with_removals(self.owner, record_id(one)..=record_id(next), 3)?;
+    /// Whether `left_out` numbers may be missing between two messages that follow each other: one of them
+    /// has a number from elsewhere, or as many messages between them were removed or lost.
+    pub(crate) fn explains_gap(
+        &self,
+        one: ArchiveId,
+        next: ArchiveId,
+        left_out: u64,
+    ) -> Result<bool, StoreError> {
         let is_rewound = self.rewinds().iter().any(|at| (one.micros..next.micros).contains(at));
-        Ok(both.len() > 2 || is_rewound || self.keeps_place(one)? || self.keeps_place(next)?)
+        Ok(is_rewound
+            || self.has_records(record_id(one)..=record_id(next), left_out.saturating_add(2))?
+            || self.keeps_place(one)?
+            || self.keeps_place(next)?)
     }
 
-    /// Whether the first message may have another number than 1: earlier ones were removed, or may have
-    /// expired.
-    pub(crate) fn explains_beginning(&self, first: ArchiveId) -> Result<bool, StoreError> {
+    /// Whether `left_out` numbers may be missing before the first message: as many messages were removed,
+    /// or earlier ones may have expired.
+    pub(crate) fn explains_beginning(
+        &self,
+        first: ArchiveId,
+        left_out: u64,
+    ) -> Result<bool, StoreError> {
         let is_old = first.micros.saturating_add(YOUNG_MICROS) < self.durable.cluster_time_micros();
         if is_old || self.view.mark > RecordId::MIN || !self.rewinds().is_empty() {
             return Ok(true);
         }
-        let records =
-            self.log.records_with_removals(self.owner, RecordId::MIN..=record_id(first), 2)?;
-        Ok(records.len() > 1 || self.keeps_place(first)?)
+        Ok(self.has_records(RecordId::MIN..=record_id(first), left_out.saturating_add(1))?
+            || self.keeps_place(first)?)
+    }
+
+    /// Whether `range` has `count` records or removals. No more than [`SKIPPED_RECORDS`] are demanded.
+    fn has_records(&self, range: RangeInclusive<RecordId>, count: u64) -> Result<bool, StoreError> {
+        let count = count.min(SKIPPED_RECORDS as u64) as usize;
+        Ok(self.log.records_with_removals(self.owner, range, count)?.len() >= count)
     }
 
     /// Reads the next batch of messages, starting at the id `from`. It is empty only at the end.
