@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::sync_channel;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use jabiru_host::fs;
-use jabiru_simulator::{Process, disk, random, seed, simulated};
+use jabiru_simulator::{Process, disk, network, random, seed, simulated};
 
 use crate::copies::{Upload, expect_files, slot, stored};
 use crate::failed_writes::{acknowledged, log_in, say, with_acks};
@@ -184,6 +184,38 @@ fn message_that_a_killed_node_has_not_synced_survives_once_it_was_shown() {
         assert!(archive(node, "romeo").contains("unsynced"));
         node.lose_power();
     }
+}
+
+/// The first two nodes find each other at once, but their disks lack the last message.
+#[test]
+fn first_nodes_to_start_again_wait_for_those_with_the_last_message() {
+    simulated!(0..2);
+    let mut nodes = prepare(5);
+    start_all(&mut nodes);
+    nodes.account("romeo", "secret");
+    let mut romeo = with_acks(log_in(&nodes.list[2], "romeo"));
+    let (first, others) = nodes.list.split_at_mut(2);
+    first.iter().for_each(|node| disk::hang_syncs(&node.folder, true));
+    say(&mut romeo, "romeo@localhost", "last");
+    assert_eq!(acknowledged(&mut romeo), "1");
+    first.iter_mut().chain(&mut *others).for_each(Node::lose_power);
+    // a starting node waits for a seed whose host does not answer
+    others.iter().for_each(|node| network::power_on(node.placement.host));
+    for node in &mut *first {
+        disk::hang_syncs(&node.folder, false);
+        node.spawn();
+    }
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            // virtual time
+            sleep(Duration::from_millis(800));
+            others.iter_mut().for_each(Node::spawn);
+        });
+        first[0].wait_until_serving();
+        wait_for("n0 is ready", || first[0].http("/readyz").contains(" 200 "));
+        let found = archive(&first[0], "romeo");
+        assert!(found.contains("last"), "{found:?}");
+    });
 }
 
 #[test]

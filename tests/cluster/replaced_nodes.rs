@@ -1,8 +1,10 @@
 //! Nodes that are created again with an empty disk: the former process brings back what only it has,
 //! and the new one does not take its emptiness for the truth.
 
+use std::time::Duration;
+
 use jabiru_host::fs;
-use jabiru_simulator::{disk, network, simulated};
+use jabiru_simulator::{disk, network, seed, simulated};
 
 use crate::copies::{Upload, expect_files, log_in, upload};
 use crate::support::raw::Raw;
@@ -87,6 +89,34 @@ fn replaced_process_hands_over_what_only_it_has_before_it_exits() {
     let site = replace_isolated_node();
     network::heal_all();
     expect_hand_over(site);
+}
+
+/// The old process has a missed message in its archive, and a later one in its mailbox.
+#[test]
+fn offline_message_of_a_replaced_process_does_not_overtake_a_missed_one() {
+    simulated!(0..8);
+    let (mut nodes, mut juliet, _) = replace_isolated_node();
+    let old = &nodes.list[OLD];
+    wait_for("her other device is gone", || old.sessions().is_empty());
+    let mut romeo = log_in(old, "romeo");
+    romeo.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+    send_numbered(&mut romeo, "juliet@localhost", 3);
+    romeo.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+    romeo.read_until("h='1'");
+    network::heal_all();
+    // Juliet's node hears of the old process only through the others, so the two meet at different times
+    let hosts = [old.placement.host, nodes.list[0].placement.host];
+    network::cut(hosts[0], hosts[1]);
+    network::cut(hosts[1], hosts[0]);
+    let delay = |digit: u64| Duration::from_millis([0, 40, 110][(digit % 3) as usize]);
+    for (at, digits) in [(1, seed()), (NEW, seed() / 9)] {
+        let other = nodes.list[at].placement.host;
+        network::set_delay(other, hosts[1], delay(digits));
+        network::set_delay(hosts[1], other, delay(digits / 3));
+    }
+    assert_eq!(message_numbers(&juliet.read_until("word 3.")), [1, 3]);
+    network::heal_all();
+    assert_eq!(nodes.list[OLD].wait(), Some(1));
 }
 
 #[test]
@@ -199,7 +229,7 @@ fn new_cluster_refuses_unknown_accounts_once_it_is_known_to_be_new() {
     nodes.list[0].start();
     wait_until_ready(&nodes.list[0]);
     assert!(login_answer(&nodes.list[0], "nobody", "secret").contains("temporary-auth-failure"));
-    match jabiru_simulator::seed() % 3 {
+    match seed() % 3 {
         0 => nodes.account("romeo", "secret"),
         1 => drop(nodes.list[0].jabiru(&["bootstrap"], "")),
         _ => nodes.list[1..].iter_mut().for_each(Node::start),

@@ -345,7 +345,8 @@ impl CatchUp {
         cluster.barrier().await;
         let mut backoff = OPEN_BACKOFF;
         loop {
-            if self.separations.open_period().await.is_none() {
+            // a node that is about to become a member here may need a round, and cannot be asked yet
+            if self.separations.open_period().await.is_none() && !cluster.has_pending_members() {
                 let answers = cluster.call_all(OPEN, &()).await;
                 if answers.into_iter().all(|(_, open)| open == Ok(None)) {
                     return;

@@ -23,9 +23,11 @@ use jabiru_util::{info, warn};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::DurableTables;
+use crate::copies::absent_nodes;
+use crate::log::replication::DISKS_MIN;
 
 /// How long a node with seeds (addresses where other nodes may run) looks for other nodes before it
-/// assumes that there are none. Measured: gossip finds other nodes in 0.3 to 0.5 s.
+/// assumes that there are no more. Measured: gossip finds other nodes in 0.3 to 0.5 s.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for the rows of all other members before it serves without them.
@@ -109,8 +111,13 @@ pub async fn serve_when_ready(
         // without a link to a member, this node would assume that the member's sessions are lost
         let sees_all_members =
             !cluster.has_pending_members() || rows_since.elapsed() >= UNSEEN_TIME_MAX;
-        let is_due =
-            (has_rows && sees_all_members && !is_alone) || !(may_wait && (has_seeds || !is_alone));
+        // when the whole cluster starts, the nodes that are not there yet may have the only copies of the
+        // last messages, and a client that read its archive now would miss those
+        let awaits_others = all_are_joining
+            && begin.elapsed() < ALONE_AFTER
+            && absent_nodes(&cluster).len() >= DISKS_MIN;
+        let is_due = (has_rows && sees_all_members && !is_alone && !awaits_others)
+            || !(may_wait && (has_seeds || !is_alone));
         let may_serve = match &surveyor {
             _ if !is_due => {
                 cluster.readiness.set_obstacle(None);
