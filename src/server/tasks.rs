@@ -10,6 +10,7 @@ use jabiru_admin::status::activity;
 use jabiru_admin::status::{gone_nodes, report};
 use jabiru_cluster::driver::survey::Surveyor;
 use jabiru_cluster::events::ClusterEvents;
+use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_feature_base::setup::provided;
 use jabiru_features::REGISTERED;
@@ -18,6 +19,8 @@ use jabiru_router::Router;
 use jabiru_router::accounts::interrupted_changes::finish_interrupted_changes;
 use jabiru_router::accounts::late_changes::push_late_changes;
 use jabiru_session_manager::recovery::RecoveryReceiver;
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_store::nodes::readiness::serve_when_ready;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::task::TaskHandle;
@@ -97,7 +100,15 @@ pub(super) fn become_ready(config: &Config, admin: &Admin, surveyor: Option<Surv
     let own_address = cluster.address().to_string();
     let has_seeds = config.cluster.seeds.iter().any(|seed| *seed != own_address);
     let adoptions = Arc::clone(&admin.router.adoption).wait_for_other_nodes();
-    let joining = serve_when_ready(Arc::clone(cluster), durable, has_seeds, surveyor, adoptions);
+    let are_disks_missing = |cluster: &Cluster| absent_nodes(cluster).len() >= DISKS_MIN;
+    let joining = serve_when_ready(
+        Arc::clone(cluster),
+        durable,
+        has_seeds,
+        surveyor,
+        are_disks_missing,
+        adoptions,
+    );
     spawn_critical("joining", joining);
     spawn_critical("service manager", service_manager::report_start(Arc::clone(cluster)));
 }

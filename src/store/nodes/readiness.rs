@@ -23,8 +23,6 @@ use jabiru_util::{info, warn};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::DurableTables;
-use crate::copies::absent_nodes;
-use crate::log::replication::DISKS_MIN;
 
 /// How long a node with seeds (addresses where other nodes may run) looks for other nodes before it
 /// assumes that there are no more. Measured: gossip finds other nodes in 0.3 to 0.5 s.
@@ -56,12 +54,14 @@ const SURVEY_PAUSE: Duration = Duration::from_secs(2);
 ///
 /// `has_seeds` says whether any seeds are configured. A new node passes a `surveyor`, which asks
 /// the seeds whether a cluster already exists. A node that has been in a cluster before passes
-/// `None`. `last_step` is what the layers above wait for, when this node has the rows.
+/// `None`. `are_disks_missing` says whether so many nodes are absent that they may have all copies of
+/// confirmed data. `last_step` is what the layers above wait for, when this node has the rows.
 pub async fn serve_when_ready(
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
     has_seeds: bool,
     surveyor: Option<Surveyor>,
+    are_disks_missing: impl Fn(&Cluster) -> bool,
     last_step: impl Future<Output = ()>,
 ) {
     let begin = Instant::now();
@@ -113,9 +113,8 @@ pub async fn serve_when_ready(
             !cluster.has_pending_members() || rows_since.elapsed() >= UNSEEN_TIME_MAX;
         // when the whole cluster starts, the nodes that are not there yet may have the only copies of the
         // last messages, and a client that read its archive now would miss those
-        let awaits_others = all_are_joining
-            && begin.elapsed() < ALONE_AFTER
-            && absent_nodes(&cluster).len() >= DISKS_MIN;
+        let awaits_others =
+            all_are_joining && begin.elapsed() < ALONE_AFTER && are_disks_missing(&cluster);
         let is_due = (has_rows && sees_all_members && !is_alone && !awaits_others)
             || !(may_wait && (has_seeds || !is_alone));
         let may_serve = match &surveyor {
