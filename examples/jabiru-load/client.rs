@@ -16,9 +16,10 @@ use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru::net::socket::Socket;
 use jabiru::sasl::hash::HashFunction;
 use jabiru_host::net::TcpStream;
-use rustls::ClientConfig;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, NamedGroup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
@@ -72,10 +73,17 @@ pub struct Dialer {
 /// Without this cache, one core would compute the passwords of thousands of clients.
 type SaltedPasswords = Arc<Mutex<HashMap<(String, Vec<u8>), Vec<u8>>>>;
 
+/// Lists P-384 last, as OpenSSL does. rustls lists it before X25519, so a server that lacks the post-quantum key
+/// exchange would choose it, and would look slower than it is with real clients.
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = Arc::unwrap_or_clone(jabiru_net::crypto::provider());
+    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
+    Arc::new(provider)
+}
+
 impl Dialer {
     pub fn new(target: &Target) -> anyhow::Result<Dialer> {
-        let provider = jabiru_net::crypto::provider();
-        let mut config = ClientConfig::builder_with_provider(provider)
+        let mut config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(AnyCertificateVerifier::new())

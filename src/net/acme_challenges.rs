@@ -76,7 +76,7 @@ impl AcmeChallenges {
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&digest)];
         let chain = vec![params.self_signed(&key).ok()?.der().clone()];
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        let key = rustls::crypto::ring::sign::any_ecdsa_type(&key).ok()?;
+        let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key).ok()?;
         Some(Arc::new(CertifiedKey::new(chain, key)))
     }
 

@@ -5,17 +5,14 @@ use std::sync::Arc;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::CryptoProvider;
 
-/// The algorithms of the crate `ring`.
-///
-/// rustls deprecates them, because they have no post-quantum key exchange. Its other provider, AWS-LC, would
-/// be a second C library to compile, since tokens and certificates need `ring` as well.
-#[expect(deprecated, reason = "SECURITY.md names the limit")]
+/// The algorithms of AWS-LC, in the order that rustls prefers. The first key exchange is X25519MLKEM768,
+/// which also resists a quantum computer.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Generates the key for a certificate. It is on the curve P-256, because a node signs at each full handshake,
-/// and `ring` signs much more slowly with P-384, the default of the libraries for certificates.
+/// and signing takes longer with P-384, the default of the libraries for certificates.
 ///
 /// # Errors
 /// If the system has no random bytes.

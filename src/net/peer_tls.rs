@@ -122,7 +122,7 @@ pub struct AnyCertificateVerifier {
 }
 
 impl AnyCertificateVerifier {
-    /// Creates a verifier that uses the `ring` crypto provider.
+    /// Creates a verifier that uses the algorithms of [`crate::crypto::provider`].
     pub fn new() -> Arc<Self> {
         Arc::new(Self { provider: crate::crypto::provider() })
     }

@@ -5,6 +5,7 @@ use std::process::Command;
 use jabiru_host::fs;
 use jabiru_simulator::simulated;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, OtherNameValue, SanType};
+use rustls::{HandshakeKind, NamedGroup};
 
 use crate::streams::start;
 use crate::support::client::{TlsMode, XmppClient};
@@ -151,4 +152,18 @@ async fn scram_plus_binds_to_the_tls_channel() {
             XmppClient::online(&nodes.list[0], tls_mode, "romeo", "garden", "r0m30").await;
         }
     }
+}
+
+#[test]
+fn key_exchange_resists_a_quantum_computer_without_a_second_round_trip() {
+    simulated!();
+    let nodes = start();
+    let client = support::raw::config(&[b"xmpp-client"], &[&rustls::version::TLS13]);
+    let mut raw = Raw::direct_as(&nodes.list[0], &client.into());
+    raw.send(HEADER.as_bytes());
+    raw.read_until("</stream:features>");
+    let Raw::Tls(tls) = &raw else { panic!("a connection with TLS") };
+    let group = tls.conn.negotiated_key_exchange_group().expect("a finished handshake");
+    assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
+    assert_eq!(tls.conn.handshake_kind(), Some(HandshakeKind::Full));
 }

@@ -100,7 +100,7 @@ class Files(unittest.TestCase):
         for architecture in ARCHITECTURES:
             bill = self.bill(architecture)
             names = {one["name"] for one in bill["components"]}
-            self.assertLessEqual({"jabiru-router", "ring", "tikv-jemalloc-sys", "tokio"}, names)
+            self.assertLessEqual({"aws-lc-sys", "jabiru-router", "tikv-jemalloc-sys", "tokio"}, names)
             self.assertEqual(names & {"cc", "jabiru-simulator", "proptest", "serde_derive", "windows-sys"}, set())
             used = {reference for one in bill["dependencies"] for reference in one["dependsOn"]}
             self.assertEqual(used, {one["bom-ref"] for one in bill["components"]})

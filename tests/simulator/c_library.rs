@@ -1,5 +1,5 @@
 //! The functions of the C library on which threads, locks, clocks and random numbers of Rust stand.
-//! The linker prefers these, so the standard library, Tokio, redb and ring run unchanged on the
+//! The linker prefers these, so the standard library, Tokio, redb and AWS-LC run unchanged on the
 //! simulation. For a thread that is not simulated, each calls the original.
 //!
 //! Callers keep the contracts of the originals, which make their pointers valid.

@@ -28,6 +28,9 @@ const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1:glibc.malloc.hugetlb=
     glibc.malloc.tcache_count=1000:glibc.malloc.top_pad=0x1000000:\
     glibc.malloc.mmap_threshold=0x2000000:glibc.malloc.trim_threshold=0x40000000";
 
+/// Hides the instruction RDRAND from AWS-LC, which would mix its output into the seeded random numbers.
+const WITHOUT_RDRAND: &str = "~0x4000000000000000";
+
 /// As the first line of a test, runs the rest of it on the simulation: with seed 1, or with the
 /// given range of seeds, or with those of the environment (see [`seeds`]).
 #[macro_export]
@@ -121,7 +124,7 @@ impl Run {
         command.args([&test_name(), "--exact", "--include-ignored", "--nocapture", "--quiet"]);
         // with two threads, the harness would print a warning after a minute
         command.arg("--test-threads=1").env(SEED_OF_CHILD, seed.to_string());
-        command.env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS);
+        command.env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS).env("OPENSSL_ia32cap", WITHOUT_RDRAND);
         // clap reads it from the real environment
         command.env_remove("JABIRU_SOCKET");
         Run { seed, command }

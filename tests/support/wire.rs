@@ -11,9 +11,9 @@ use base64::Engine as _;
 use bytes::BytesMut;
 use jabiru::net::peer_tls::AnyCertificateVerifier;
 use jabiru_host::net::TcpStream;
-use rustls::crypto::CryptoProvider;
+use jabiru_net::crypto::provider;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, NamedGroup, RootCertStore};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -58,16 +58,6 @@ pub fn trust_any() -> TlsConnector {
         .with_custom_certificate_verifier(AnyCertificateVerifier::new())
         .with_no_client_auth();
     connector(config)
-}
-
-/// A node chooses P-384 if the client offers it. In the simulation, these clients do not, because that key
-/// exchange takes much CPU time, and the devices of a schedule connect often.
-fn provider() -> Arc<CryptoProvider> {
-    let mut provider = Arc::unwrap_or_clone(jabiru_net::crypto::provider());
-    if jabiru_simulator::is_active() {
-        provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
-    }
-    Arc::new(provider)
 }
 
 fn connector(mut config: ClientConfig) -> TlsConnector {

@@ -9,14 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jabiru_util::debug;
 use jabiru_xmpp::jid::BareJid;
-use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::signature::{self, Verifier};
-use jsonwebtoken::{
-    Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Validation, decode, decode_header,
-};
-use ring::signature as keys;
-use ring::{hmac, signature::UnparsedPublicKey};
+use jsonwebtoken::{Algorithm, Validation, decode, decode_header};
 use serde_json::Value;
 
 use crate::auth::jwt_key_set::JwtKeySet;
@@ -31,14 +25,6 @@ use crate::auth::{
 /// This is an unmeasured default: issuers normally have two or three keys.
 const KEYS_TRIED_MAX: usize = 16;
 
-/// Cryptographic functions for the JWT library. They verify signatures with the crate `ring`, which
-/// this server also uses for TLS. Signing is not supported.
-static PROVIDER: CryptoProvider = CryptoProvider {
-    signer_factory: no_signer,
-    verifier_factory: verifier,
-    key_utils: KeyUtils::new_unimplemented(),
-};
-
 #[derive(Debug)]
 pub(super) struct JwtBackend {
     validation: Validation,
@@ -46,105 +32,11 @@ pub(super) struct JwtBackend {
     keys: JwtKeySource,
 }
 
-struct RingVerifier(Algorithm, DecodingKey);
-
-fn no_signer(_: &Algorithm, _: &EncodingKey) -> Result<Box<dyn JwtSigner>, Error> {
-    Err(ErrorKind::UnsupportedAlgorithm.into())
-}
-
-fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {
-    match algorithm.family() == key.family() {
-        true => Ok(Box::new(RingVerifier(*algorithm, key.clone()))),
-        false => Err(ErrorKind::InvalidAlgorithm.into()),
-    }
-}
-
-impl JwtVerifier for RingVerifier {
-    fn algorithm(&self) -> Algorithm {
-        self.0
-    }
-}
-
-impl Verifier<Vec<u8>> for RingVerifier {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let rsa: &keys::RsaParameters = match self.0 {
-            Algorithm::HS256 => {
-                return self.verify_with_secret(hmac::HMAC_SHA256, message, signature);
-            }
-            Algorithm::HS384 => {
-                return self.verify_with_secret(hmac::HMAC_SHA384, message, signature);
-            }
-            Algorithm::HS512 => {
-                return self.verify_with_secret(hmac::HMAC_SHA512, message, signature);
-            }
-            Algorithm::ES256 => {
-                return self.verify_with_public_key(
-                    &keys::ECDSA_P256_SHA256_FIXED,
-                    message,
-                    signature,
-                );
-            }
-            Algorithm::ES384 => {
-                return self.verify_with_public_key(
-                    &keys::ECDSA_P384_SHA384_FIXED,
-                    message,
-                    signature,
-                );
-            }
-            Algorithm::EdDSA => {
-                return self.verify_with_public_key(&keys::ED25519, message, signature);
-            }
-            Algorithm::RS256 => &keys::RSA_PKCS1_2048_8192_SHA256,
-            Algorithm::RS384 => &keys::RSA_PKCS1_2048_8192_SHA384,
-            Algorithm::RS512 => &keys::RSA_PKCS1_2048_8192_SHA512,
-            Algorithm::PS256 => &keys::RSA_PSS_2048_8192_SHA256,
-            Algorithm::PS384 => &keys::RSA_PSS_2048_8192_SHA384,
-            Algorithm::PS512 => &keys::RSA_PSS_2048_8192_SHA512,
-            _ => return Err(signature::Error::new()),
-        };
-        match self.1.kind() {
-            DecodingKeyKind::RsaModulusExponent { n, e } => {
-                let key = keys::RsaPublicKeyComponents { n, e };
-                key.verify(rsa, message, signature).map_err(|_| signature::Error::new())
-            }
-            DecodingKeyKind::SecretOrDer(_) => self.verify_with_public_key(rsa, message, signature),
-        }
-    }
-}
-
-impl RingVerifier {
-    fn bytes(&self) -> Result<&[u8], signature::Error> {
-        self.1.try_get_as_bytes().map_err(|_| signature::Error::new())
-    }
-
-    fn verify_with_public_key(
-        &self,
-        algorithm: &'static dyn keys::VerificationAlgorithm,
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), signature::Error> {
-        let key = UnparsedPublicKey::new(algorithm, self.bytes()?);
-        key.verify(message, signature).map_err(|_| signature::Error::new())
-    }
-
-    fn verify_with_secret(
-        &self,
-        algorithm: hmac::Algorithm,
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), signature::Error> {
-        let key = hmac::Key::new(algorithm, self.bytes()?);
-        hmac::verify(&key, message, signature).map_err(|_| signature::Error::new())
-    }
-}
-
 impl JwtBackend {
     pub(super) fn new(
         section: &config::JwtConfig,
         timeout: Duration,
     ) -> Result<Self, ServiceError> {
-        // fails if another `[[auth]]` section has installed the provider already, which is harmless
-        let _ = PROVIDER.install_default();
         let algorithms = section.algorithms.iter().map(|name| {
             let message = || ServiceError(format!("auth.jwt.algorithms: {name:?} is unknown"));
             name.parse().map_err(|_| message())
@@ -265,10 +157,10 @@ impl AuthBackend for JwtBackend {
 mod tests {
     use std::fs;
 
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-    use ring::rand::SystemRandom;
-    use ring::signature::{Ed25519KeyPair, KeyPair};
     use serde_json::json;
 
     use super::*;

@@ -83,7 +83,7 @@ pub(super) fn translate(mut sources: Vec<&Entry>, output: &mut Output<'_>) {
 }
 
 fn public_key(key: &PrivateKeyDer<'_>) -> Option<Vec<u8>> {
-    let key = rustls::crypto::ring::sign::any_supported_type(key).ok()?;
+    let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(key).ok()?;
     Some(key.public_key()?.to_vec())
 }
 

@@ -1,11 +1,11 @@
 //! Issuers of signed tokens: whom their tokens let in, and what becomes of their keys.
 
+use aws_lc_rs::hmac;
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jabiru_host::fs;
 use jabiru_simulator::simulated;
-use ring::hmac;
-use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
 use super::service::{Behavior, HttpService};

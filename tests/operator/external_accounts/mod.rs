@@ -12,6 +12,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::thread;
 
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jabiru::accounts::auth::{AuthAnswer, AuthOperation, AuthServices, DirectorySearch, config};
@@ -19,7 +20,6 @@ use jabiru::xmpp::jid::{BareJid, Domain};
 use jabiru_host::fs;
 use jabiru_host::net::blocking::TcpListener;
 use jabiru_simulator::simulated;
-use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::json;
 
 use self::service::{Behavior, HttpService};
@@ -360,7 +360,7 @@ fn external_program_of_ejabberd() {
 #[test]
 fn jwt_is_accepted_as_password() {
     simulated!();
-    let key = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new()).expect("a key");
+    let key = Ed25519KeyPair::generate_pkcs8(&aws_lc_rs::rand::SystemRandom::new()).expect("a key");
     let key = Ed25519KeyPair::from_pkcs8(key.as_ref()).expect("a key");
     let x = URL_SAFE_NO_PAD.encode(key.public_key());
     let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": x}]});

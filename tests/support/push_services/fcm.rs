@@ -1,7 +1,7 @@
 //! FCM and Google's service for access tokens, after the reference of `projects.messages.send`, its
 //! error codes, and "Using OAuth 2.0 for Server to Server Applications".
 
-use ring::signature::{KeyPair, RsaKeyPair};
+use aws_lc_rs::signature::{KeyPair, RsaKeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};

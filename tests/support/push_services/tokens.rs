@@ -2,8 +2,10 @@
 
 use std::time::SystemTime;
 
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
+};
 use data_encoding::BASE64URL_NOPAD;
-use ring::signature::{ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use serde_json::Value;
 
 /// Returns the header and the claims if the token names `algorithm` and has the key's signature.

@@ -1,9 +1,9 @@
 //! A service of Web Push (RFC 8030, RFC 8292), and the browser that decrypts (RFC 8291).
 
+use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::agreement::{ECDH_P256, PrivateKey, UnparsedPublicKey, agree};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use data_encoding::BASE64URL_NOPAD;
-use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::agreement::{ECDH_P256, EphemeralPrivateKey, UnparsedPublicKey, agree_ephemeral};
-use ring::hkdf::{HKDF_SHA256, Salt};
 
 use super::State;
 use super::server::{Answer, Request, Violation};
@@ -24,10 +24,8 @@ impl BrowserKeys {
         Self { private: private.into(), auth: rand::random::<[u8; 16]>().into() }
     }
 
-    #[allow(deprecated, reason = "ring has no other way to agree with a key that is kept")]
-    fn private_key(&self) -> EphemeralPrivateKey {
-        let bytes = ring::test::rand::FixedSliceRandom { bytes: &self.private };
-        EphemeralPrivateKey::generate(&ECDH_P256, &bytes).expect("a key")
+    fn private_key(&self) -> PrivateKey {
+        PrivateKey::from_private_key(&ECDH_P256, &self.private).expect("a key")
     }
 
     pub(super) fn public(&self) -> Vec<u8> {
@@ -43,7 +41,8 @@ impl BrowserKeys {
             return None;
         }
         let sender_key = UnparsedPublicKey::new(&ECDH_P256, sender);
-        let shared = agree_ephemeral(self.private_key(), &sender_key, <[u8]>::to_vec).ok()?;
+        let shared =
+            agree(&self.private_key(), sender_key, (), |shared| Ok(shared.to_vec())).ok()?;
         let derive = |salt: &[u8], secret: &[u8], info: &[&[u8]]| {
             let mut output = [0; 32];
             let extracted = Salt::new(HKDF_SHA256, salt).extract(secret);

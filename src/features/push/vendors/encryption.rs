@@ -1,9 +1,9 @@
 //! Encrypts a payload for one device of Web Push (RFC 8291), as one record of RFC 8188.
 
+use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::agreement::{ECDH_P256, EphemeralPrivateKey, UnparsedPublicKey, agree_ephemeral};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use hmac::{Hmac, KeyInit, Mac};
-use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::agreement::{ECDH_P256, EphemeralPrivateKey, UnparsedPublicKey, agree_ephemeral};
-use ring::rand::{SecureRandom, SystemRandom};
 use sha2::Sha256;
 
 use crate::push::vendors::keys::{POINT_BYTES, decode_base64};
@@ -47,8 +47,8 @@ impl DeviceKeys {
             let private = EphemeralPrivateKey::generate(&ECDH_P256, &random).ok()?;
             let public = private.compute_public_key().ok()?;
             let device = UnparsedPublicKey::new(&ECDH_P256, &self.public);
-            let seal = |shared: &[u8]| self.seal(shared, public.as_ref(), &salt, plaintext);
-            agree_ephemeral(private, &device, seal).ok()?
+            let seal = |shared: &[u8]| Ok(self.seal(shared, public.as_ref(), &salt, plaintext));
+            agree_ephemeral(private, device, (), seal).ok()?
         };
         encrypt().ok_or_else(no_point)
     }

@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RsaKeyPair,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jabiru_net::pem_blocks::blocks;
 use jabiru_net::secret_file::read_secret_text;
-use ring::rand::SystemRandom;
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RsaKeyPair,
-};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
@@ -49,9 +49,8 @@ impl EcKey {
 
     fn parse(text: &str) -> Result<Self, String> {
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
-        let random = SystemRandom::new();
         let from_halves = |private: &[u8], public: &[u8]| {
-            EcdsaKeyPair::from_private_key_and_public_key(algorithm, private, public, &random).ok()
+            EcdsaKeyPair::from_private_key_and_public_key(algorithm, private, public).ok()
         };
         let pair = match private_key_block(text)? {
             Some(("EC PRIVATE KEY", der)) => {
@@ -59,7 +58,7 @@ impl EcKey {
                 let halves = private.zip(der.last_chunk::<POINT_BYTES>());
                 halves.and_then(|(private, public)| from_halves(private, public))
             }
-            Some((_, der)) => EcdsaKeyPair::from_pkcs8(algorithm, &der, &random).ok(),
+            Some((_, der)) => EcdsaKeyPair::from_pkcs8(algorithm, &der).ok(),
             None => {
                 let half = |bytes: usize| {
                     let words = text.split(|c: char| c.is_whitespace() || c == '"');
@@ -101,12 +100,12 @@ impl RsaKey {
             ("RSA PRIVATE KEY", der) => RsaKeyPair::from_der(&der),
             (_, der) => RsaKeyPair::from_pkcs8(&der),
         };
-        Ok(Self(pair.map_err(|_| "its key is not one of RSA with 2048 to 4096 bits")?))
+        Ok(Self(pair.map_err(|_| "its key is not one of RSA with 2048 to 8192 bits")?))
     }
 
     pub(super) fn sign(&self, header: &Value, claims: &Value) -> Result<String, Failure> {
         token(header, claims, |input| {
-            let mut signature = vec![0; self.0.public().modulus_len()];
+            let mut signature = vec![0; self.0.public_modulus_len()];
             self.0.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), input, &mut signature).ok()?;
             Some(signature)
         })
