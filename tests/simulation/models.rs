@@ -175,6 +175,11 @@ fn superseded_durable_changes_are_made_again() {
 }
 
 #[test]
+fn steady_writes_cause_few_comparisons() {
+    simulate_one_in(100, "steady writes", durable::steady_writes::run_and_check);
+}
+
+#[test]
 fn rows_from_the_future_get_cluster_time() {
     simulate_one_in(5, "future rows", durable::future::run_and_check);
 }

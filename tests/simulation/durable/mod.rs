@@ -8,6 +8,7 @@ mod checks;
 mod disk;
 mod edits;
 pub mod future;
+pub mod steady_writes;
 pub mod superseded;
 mod world;
 

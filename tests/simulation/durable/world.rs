@@ -16,6 +16,7 @@ use jabiru_store::commit::intent::Intent;
 use jabiru_store::commit::planner::{CommitPlan, CommitPlanner};
 use jabiru_store::core::DurableCore;
 use jabiru_store::core::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
+use jabiru_store::core::requests::topic::GROUP_CHECKSUMS;
 use jabiru_store::driver::read_requests;
 use jabiru_store::engine::{StoreError, StoreReader};
 use jabiru_store::row::checksums::BucketChecksums;
@@ -115,6 +116,8 @@ pub struct World {
     pub is_busy: bool,
     /// Whether requests that read a disk are lost, so that no node fetches rows that it has missed.
     pub loses_reads: bool,
+    /// How many comparisons of rows the nodes have begun.
+    pub comparisons: usize,
     /// If rows with fields are changed: how many nodes, from the first, do not know fields.
     pub old_nodes: Option<usize>,
     pub edits: Edits,
@@ -135,6 +138,7 @@ impl World {
             record: Record::default(),
             is_busy: true,
             loses_reads: false,
+            comparisons: 0,
             old_nodes: None,
             edits: Edits::default(),
             tombstones_kept,
@@ -574,6 +578,7 @@ impl World {
         match output {
             DurableAction::SendRequest { request, to, topic, body, timeout } => {
                 incarnation.waiting.insert(request, to);
+                self.comparisons += usize::from(topic == GROUP_CHECKSUMS);
                 let Some((other, _)) = incarnation.view.get(&to).copied() else {
                     let answer = Err(CallError::Unreachable);
                     return self.schedule(0, Event::Response { to: me, request, answer });

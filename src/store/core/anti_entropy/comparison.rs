@@ -23,6 +23,11 @@ use crate::table::row_announcement::RowAnnouncement;
 /// Maximum number of buckets in one request for rows. It limits the request to a few kilobytes.
 const REQUESTED_BUCKETS_MAX: usize = 1_024;
 
+/// After so many comparisons in a row that find a difference, the other node is no longer asked to compare
+/// too. While rows are changed all the time, some are always on their way, and two nodes would ask each other
+/// without end. A row that one of them really lacks then waits for its next regular comparison.
+const ASKED_BACK_MAX: u32 = 2;
+
 /// The state of this node's comparisons of rows.
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
@@ -46,6 +51,8 @@ pub(crate) struct Comparisons {
     pub(crate) unwritten_counts: BTreeMap<NodeId, u32>,
     /// The members that have left a request unanswered since the last complete comparison with them.
     pub(crate) unanswered_nodes: BTreeSet<NodeId>,
+    /// For each node, the number of comparisons in a row that have found a difference.
+    differing_counts: BTreeMap<NodeId, u32>,
 }
 
 /// A running comparison of this node's rows with those of one other node.
@@ -121,6 +128,7 @@ impl Comparisons {
     pub(crate) fn start_catch_up(&mut self, node: NodeId, now: u64, out: &mut Vec<DurableAction>) {
         self.schedule.catch_up(node, now);
         self.unwritten_counts.remove(&node);
+        self.differing_counts.remove(&node);
         self.cancel_outdated(out);
     }
 
@@ -131,8 +139,10 @@ impl Comparisons {
         out: &mut Vec<DurableAction>,
     ) {
         let arrived = self.schedule.update_members(members, now);
-        self.unwritten_counts.retain(|node, _| members.contains(*node) && !arrived.contains(node));
-        self.unanswered_nodes.retain(|node| members.contains(*node) && !arrived.contains(node));
+        let has_stayed = |node: &NodeId| members.contains(*node) && !arrived.contains(node);
+        self.unwritten_counts.retain(|node, _| has_stayed(node));
+        self.differing_counts.retain(|node, _| has_stayed(node));
+        self.unanswered_nodes.retain(has_stayed);
         self.peer_growth.retain(|node, _| members.contains(*node));
         if std::mem::take(&mut self.has_refused) {
             // other members may change cluster time, and the refused rows may then be accepted
@@ -150,6 +160,14 @@ impl Comparisons {
             *count = count.saturating_add(1);
         }
         count.is_power_of_two()
+    }
+
+    /// Notes the result of a finished comparison, and returns whether to ask the other node to compare too,
+    /// because it may lack rows that this node has.
+    pub(super) fn must_ask_back(&mut self, comparison: &Comparison) -> bool {
+        let count = self.differing_counts.entry(comparison.node).or_default();
+        *count = if comparison.has_found_difference { count.saturating_add(1) } else { 0 };
+        (1..=ASKED_BACK_MAX).contains(count)
     }
 
     fn cancel_outdated(&mut self, out: &mut Vec<DurableAction>) {

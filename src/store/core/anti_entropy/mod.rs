@@ -533,14 +533,11 @@ impl DurableCore {
                 rows: comparison.fetched_rows,
             }));
         }
-        if comparison.has_found_difference {
-            // The other node may lack rows that this node has: ask it to compare too. While a
-            // difference lasts, it asks this node again at once.
-            if comparison.has_refused_rows {
-                self.nodes_behind.entry(from).or_insert(at.steady + RETRY_PAUSE_MILLIS);
-            } else {
-                self.nodes_behind.insert(from, at.steady);
-            }
+        if comparison.has_refused_rows {
+            // the difference lasts until the rows are accepted, so the other node asks this one again
+            self.nodes_behind.entry(from).or_insert(at.steady + RETRY_PAUSE_MILLIS);
+        } else if self.comparisons.must_ask_back(comparison) {
+            self.nodes_behind.insert(from, at.steady);
             self.notify_nodes_behind(at, out);
         }
         let before = self.freshness(at);
