@@ -229,7 +229,10 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
                     let _permit = crowd.logins.acquire().await?;
                     let jid = crowd.dialer.jid(number);
                     // boxed, so that the tasks that wait for a permit take little memory
-                    let device = Box::pin(Device::start(Rc::clone(&crowd), number)).await;
+                    let device = match crowd.options.steered {
+                        Some(_) => Box::pin(Device::start_steered(&crowd, number)).await,
+                        None => Box::pin(Device::start(Rc::clone(&crowd), number)).await,
+                    };
                     anyhow::Ok((device.with_context(|| jid.clone())?, jid))
                 });
             }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Device, SLEEP_SECONDS};
 use crate::day::next_action;
+use crate::phones::Crowd;
 
 /// How often a device tries to come back before the whole load ends with an error.
 const ATTEMPTS_MAX: u32 = 5;
@@ -21,6 +22,18 @@ const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 const PRINTED_FAILURES_MAX: u64 = 10;
 
 impl Device {
+    /// Like [`Self::start`], but a failed attempt is counted and repeated.
+    pub async fn start_steered(crowd: &Rc<Crowd>, number: usize) -> anyhow::Result<Self> {
+        for attempts in 1..ATTEMPTS_MAX {
+            match Self::start(Rc::clone(crowd), number).await {
+                Ok(device) => return Ok(device),
+                Err(error) => note_failure(crowd, number, number % crowd.servers.get(), &error),
+            }
+            sleep(ATTEMPT_PAUSE * attempts).await;
+        }
+        Self::start(Rc::clone(crowd), number).await
+    }
+
     /// Ends only by an error.
     pub(super) async fn live_steered(&mut self) -> anyhow::Result<()> {
         let mut unsent = Vec::new();
@@ -29,7 +42,7 @@ impl Device {
             let mut attempts = 0;
             while let Err(error) = outcome {
                 ensure!(attempts < ATTEMPTS_MAX, "it cannot come back: {error:#}");
-                self.note_failure(&error);
+                note_failure(&self.crowd, self.number, self.server, &error);
                 self.stream.lose_connection();
                 sleep(ATTEMPT_PAUSE * attempts).await;
                 attempts += 1;
@@ -64,19 +77,6 @@ impl Device {
         Duration::from_secs_f64(-(1.0 - self.random.random::<f64>()).ln() * mean)
     }
 
-    /// A failure is expected only at a server that no longer takes clients.
-    fn note_failure(&self, error: &anyhow::Error) {
-        if self.server >= self.crowd.servers.get() {
-            return;
-        }
-        let mut counts = self.crowd.counts.borrow_mut();
-        counts.failed_connections += 1;
-        if counts.failed_connections <= PRINTED_FAILURES_MAX {
-            let jid = self.crowd.dialer.jid(self.number);
-            eprintln!("the connection of {jid} to server {} has failed: {error:#}", self.server);
-        }
-    }
-
     /// Resumes the stream, or else logs in and sends again what the server has not acknowledged. `unsent`
     /// keeps those messages from one attempt to the next.
     async fn come_back(&mut self, unsent: &mut Vec<String>) -> anyhow::Result<()> {
@@ -93,5 +93,18 @@ impl Device {
             self.stream.send(message);
         }
         Ok(())
+    }
+}
+
+/// A failure is expected only at a server that no longer takes clients.
+fn note_failure(crowd: &Crowd, device: usize, server: usize, error: &anyhow::Error) {
+    if server >= crowd.servers.get() {
+        return;
+    }
+    let mut counts = crowd.counts.borrow_mut();
+    counts.failed_connections += 1;
+    if counts.failed_connections <= PRINTED_FAILURES_MAX {
+        let jid = crowd.dialer.jid(device);
+        eprintln!("the connection of {jid} to server {server} has failed: {error:#}");
     }
 }
