@@ -85,7 +85,7 @@ fn builder(
     let versions = if version.is_some() { version.as_slice() } else { rustls::DEFAULT_VERSIONS };
     ClientConfig::builder_with_provider(crate::crypto::provider())
         .with_protocol_versions(versions)
-        .expect("ring has cipher suites for TLS 1.2 and 1.3")
+        .expect("AWS-LC has cipher suites for TLS 1.2 and 1.3")
 }
 
 fn read_revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
