@@ -32,8 +32,8 @@ use crate::status::report::ClusterStatus;
 /// How the answer of [`leave`] ends if the node has handed nothing over.
 pub(crate) const DATA_LOST: &str = "Data that only it had is lost";
 
-/// Time limit for replicating all durable rows when a node joins the cluster. This is an
-/// unmeasured default, chosen because a million rows take only seconds.
+/// How long a command waits for durable rows. This is an unmeasured default, in which about two million
+/// rows arrive.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long `leave` waits for a node to stop after the hand-over of its data. The wait should
@@ -118,6 +118,13 @@ pub async fn join(admin: &Arc<Admin>, seed: &str) -> ControlResponse {
             ));
         }
         sleep(POLL_INTERVAL).await;
+    }
+    let is_connected = cluster.members().named(&name).is_some();
+    if is_connected && admin.durable.is_fetching() {
+        return failed(format!(
+            "{seed} admits this node, but its rows have not all arrived after {} s. The copy goes on; `jabiru status` shows how far it is",
+            ROWS_TIME_MAX.as_secs()
+        ));
     }
     failed(format!(
         "{seed} admits this node, but they are not connected after {} s; is UDP open both ways? The node keeps trying",

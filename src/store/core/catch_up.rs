@@ -16,8 +16,8 @@ use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 
 use crate::DurableTables;
 use crate::clock::ClockReading;
-use crate::core::DurableCore;
 use crate::core::events::DurableEvent;
+use crate::core::{DurableCore, PAGE_TIME_MAX};
 
 impl DurableCore {
     /// Whether this node has finished fetching all rows of `node`. A fetch counts only if it took
@@ -99,6 +99,11 @@ impl DurableTables {
     pub fn time_since_fetch(&self) -> Option<Duration> {
         let fetched_at = self.core.lock().comparisons.fetched_at?;
         Some(Duration::from_millis(self.read_clocks().steady.saturating_sub(fetched_at)))
+    }
+
+    /// Whether rows that this node lacks are arriving.
+    pub fn is_fetching(&self) -> bool {
+        self.time_since_fetch().is_some_and(|time| time < PAGE_TIME_MAX)
     }
 
     /// Returns the other nodes whose clocks are too far from cluster time. They exchange no rows

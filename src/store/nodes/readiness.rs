@@ -29,9 +29,10 @@ use crate::DurableTables;
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for the rows of all other members before it serves without them.
-/// Exception: a new node keeps waiting until it has the rows of one member.
+/// A new node keeps waiting until it has the rows of one member. Its time begins only when that copy ends
+/// or stalls, because a million rows take about half a minute.
 ///
-/// This is an unmeasured default: a million rows take a few seconds to transfer.
+/// This is an unmeasured default.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long a starting node waits for connections to all members of the cluster. It knows of these
@@ -99,7 +100,8 @@ pub async fn serve_when_ready(
             sleep(PAUSE).await;
             continue;
         }
-        if is_alone {
+        let is_new = surveyor.is_some() && !is_declared_first;
+        if is_alone || (is_new && durable.is_fetching() && !others.iter().any(has_rows_of)) {
             rows_since = Instant::now();
         }
         let has_rows = !all_clocks_deviate && in_time.into_iter().all(has_rows_of);

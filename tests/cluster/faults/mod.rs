@@ -38,6 +38,7 @@ mod rooms;
 pub(crate) mod session_copies;
 mod shared_rooms;
 mod slow_disk;
+mod slow_join;
 mod splits;
 mod upgrade;
 
