@@ -169,8 +169,10 @@ impl DurableTables {
         ranges: &(dyn Fn() -> Vec<KeyRange> + Sync),
     ) -> Result<(), StoreError> {
         self.cluster.standstill.settled().await;
-        for node in self.members_to_ask() {
-            if !Box::pin(self.fetch_from(node, ranges())).await {
+        let nodes = self.members_to_ask();
+        let answers = join_all(nodes.iter().map(|node| self.fetch_from(*node, ranges()))).await;
+        for (node, has_answered) in nodes.into_iter().zip(answers) {
+            if !has_answered {
                 self.check_silent(node)?;
             }
         }
