@@ -141,7 +141,8 @@ impl Comparisons {
         let arrived = self.schedule.update_members(members, now);
         let has_stayed = |node: &NodeId| members.contains(*node) && !arrived.contains(node);
         self.unwritten_counts.retain(|node, _| has_stayed(node));
-        self.differing_counts.retain(|node, _| has_stayed(node));
+        // a lost node may have given its last rows to only some of the others
+        self.differing_counts.clear();
         self.unanswered_nodes.retain(has_stayed);
         self.peer_growth.retain(|node, _| members.contains(*node));
         if std::mem::take(&mut self.has_refused) {

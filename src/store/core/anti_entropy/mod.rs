@@ -534,7 +534,7 @@ impl DurableCore {
             }));
         }
         if comparison.has_refused_rows {
-            // the difference lasts until the rows are accepted, so the other node asks this one again
+            // the difference lasts until the rows are accepted, so a notice is not urgent
             self.nodes_behind.entry(from).or_insert(at.steady + RETRY_PAUSE_MILLIS);
         } else if self.comparisons.must_ask_back(comparison) {
             self.nodes_behind.insert(from, at.steady);
