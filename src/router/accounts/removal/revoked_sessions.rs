@@ -101,7 +101,9 @@ impl AccountRemoval {
                 valid.insert(session.number, writes);
                 return Ok(());
             }
-            self.close_if_of_former_account(session)?;
+            if self.close_if_of_former_account(session)? {
+                return Ok(());
+            }
             if self.modules.accounts.may_go_on(&account)? {
                 valid.insert(session.number, writes);
             } else {
