@@ -9,26 +9,26 @@ use super::world::{MINUTE, SECOND, UNKNOWN_TABLE, World};
 
 const NODES: usize = 3;
 
-/// Each node compares with each other one once, and is then asked back at most twice.
-const COMPARISONS_MAX: usize = NODES * (NODES - 1) * 3;
+/// Each node has one regular comparison with each other one. Each of the two then asks back at most twice.
+const COMPARISONS_MAX: usize = NODES * (NODES - 1) * 5;
 
 pub fn run_and_check(seed: u64) {
     let mut world = World::new(seed, TOMBSTONES_KEPT);
     world.is_busy = false;
     (0..NODES).for_each(|slot| world.add(slot));
     (0..NODES).for_each(|slot| world.start(slot));
-    // the regular comparisons are due a minute after the nodes have met
+    // the regular comparisons are due a minute after the nodes have met, and may wait 20 s for a tick
     world.run_for(55 * SECOND);
 
     let before = world.comparisons;
-    for number in 0..1_500 {
+    for number in 0..4_000 {
         let key = format!("u{}@im\0row", number % 50);
         let change = DurableChange::put(UNKNOWN_TABLE, key, format!("{number}").into_bytes());
         world.change_rows(number % NODES, vec![change]);
         world.run_for(10);
     }
     let comparisons = world.comparisons - before;
-    assert!((1..=COMPARISONS_MAX).contains(&comparisons), "{comparisons} comparisons in 15 s");
+    assert!((1..=COMPARISONS_MAX).contains(&comparisons), "{comparisons} comparisons in 40 s");
 
     world.run_for(4 * MINUTE);
     check_final_state(&mut world);
