@@ -36,11 +36,6 @@ const BUFFER_BYTES_KEPT: usize = 256 << 10;
 /// default, a fifth of the interval of heartbeats.
 const NEGLECTED_AFTER: Duration = Duration::from_millis(20);
 
-/// While the queue of events is full, a connection still gets one read after this time, which is
-/// the interval of heartbeats. Otherwise a busy node would close its links as silent, and all
-/// sessions of the cluster would have to catch up.
-const STARVED_AFTER: Duration = Duration::from_millis(100);
-
 /// Most reads of the cluster thread from one connection at a time. Each has up to 16 KiB.
 const EAGER_READS_MAX: usize = 256;
 
@@ -106,16 +101,14 @@ impl LinkInput {
     /// Reads in the calling thread what the reading task has not read in time.
     pub(super) fn read_if_neglected(&self, cluster: &Arc<Cluster>) {
         let mut state = self.state.lock();
-        let unread_for = cluster.now().since(state.read_at);
-        if unread_for < NEGLECTED_AFTER {
+        if cluster.now().since(state.read_at) < NEGLECTED_AFTER {
             return;
         }
-        let is_owed_a_read = unread_for >= STARVED_AFTER && cluster.events.has_reserve();
         let waker = state.waker.clone();
         let context = &mut Context::from_waker(&waker);
         self.is_eager.store(true, Ordering::Relaxed);
-        let reads = (0..EAGER_READS_MAX).take_while(|count| {
-            (cluster.events.has_capacity() || (*count == 0 && is_owed_a_read))
+        let reads = (0..EAGER_READS_MAX).take_while(|_| {
+            cluster.events.has_capacity()
                 && self.poll_read(cluster, &mut state, context) == Poll::Ready(true)
         });
         if reads.count() > 0 {

@@ -1,16 +1,25 @@
 //! Queue of events from the cluster to upper modules, meaning the modules that use the cluster,
-//! such as `router`. While `WAITING_MAX` or more events are queued, this node reads from its
-//! connections to other nodes only enough to hear their heartbeats. A delivery is a message between
-//! nodes that the receiver must acknowledge.
+//! such as `router`. A delivery is a message between nodes that the receiver must acknowledge.
+//!
+//! A busy node goes on reading from other nodes, and lets this queue grow. Data that waited in the
+//! sockets would hold up heartbeats and answers, and envelopes would become too old to be accepted.
+//! The links would break, and all sessions would have to catch up, which adds to the load. The
+//! senders slow down by themselves, because their barriers wait in this queue.
+//!
+//! A node stops reading only if the queue is full, or if the upper modules hang. Its links then
+//! fall silent, and the other nodes give it up.
 
 pub mod ack_duty;
 pub mod envelope_lanes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 
 use crate::core::core_events::ReturnReason;
 use crate::core::envelope_token::EnvelopeToken;
@@ -19,15 +28,22 @@ use crate::events::ack_duty::AckDuty;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
 
-/// Length of the event queue at which this node slows its reading from connections to other nodes.
-/// At twice this length it stops reading. This is an unmeasured default.
+/// Length of the event queue at which this node stops reading from other nodes. This is an unmeasured
+/// default: as many envelopes as one other node may have queued for this one.
 ///
 /// Events that originate on this node are still queued beyond this length. They have other bounds:
 ///
 /// - Failed deliveries are bounded by the length of the send queues.
 /// - Changes to this node's ephemeral rows are bounded by the rate limits of the modules that make
 ///   them.
-const WAITING_MAX: usize = 8_192;
+const WAITING_MAX: usize = 262_144;
+
+/// The upper modules count as hanging if this many events wait, and they have taken none for
+/// [`HANGING_AFTER`]. Unmeasured default.
+const LONG_QUEUE_MIN: usize = 16_384;
+
+/// Unmeasured default, longer than one event takes that concerns all sessions of a busy node.
+const HANGING_AFTER: Duration = Duration::from_secs(10);
 
 /// Event for upper modules.
 #[derive(Debug)]
@@ -108,14 +124,24 @@ pub struct ClusterEvents {
     backlog: Arc<EventBacklog>,
 }
 
-/// Number of waiting events, and a notification when it falls below [`WAITING_MAX`].
+/// Number of waiting events, and the progress of the upper modules.
 #[derive(Debug, Default)]
 struct EventBacklog {
     count: AtomicUsize,
-    below_limit: Notify,
+    /// When the queue became long, or an event was last taken from the long queue.
+    moved_at: Mutex<Option<Instant>>,
+    /// Notified when an event is taken from the long queue.
+    moved: Notify,
     /// Sequence number of the event that upper modules are handling or waiting for. Each call of
     /// [`ClusterEvents::next`] increases it by one.
     current: AtomicU64,
+}
+
+impl EventBacklog {
+    fn note_move(&self) {
+        *self.moved_at.lock() = Some(Instant::now());
+        self.moved.notify_waiters();
+    }
 }
 
 impl ClusterEventSender {
@@ -127,7 +153,9 @@ impl ClusterEventSender {
 
     /// Queues an event for the layers above.
     pub fn send(&self, event: ClusterEvent) {
-        self.backlog.count.fetch_add(1, Ordering::Relaxed);
+        if self.backlog.count.fetch_add(1, Ordering::Relaxed) + 1 == LONG_QUEUE_MIN {
+            self.backlog.note_move();
+        }
         if let Err(mpsc::error::SendError(ClusterEvent::Delivery { ack_duty, .. })) =
             self.sender.send(event)
         {
@@ -146,23 +174,24 @@ impl ClusterEventSender {
         self.backlog.current.load(Ordering::Relaxed)
     }
 
-    /// Whether fewer than [`WAITING_MAX`] events are queued.
+    /// Whether this node may read from other nodes: the queue is not full, and the upper modules do
+    /// not hang.
     pub(super) fn has_capacity(&self) -> bool {
-        self.backlog.count.load(Ordering::Relaxed) < WAITING_MAX
+        match self.backlog.count.load(Ordering::Relaxed) {
+            ..LONG_QUEUE_MIN => true,
+            LONG_QUEUE_MIN..WAITING_MAX => {
+                self.backlog.moved_at.lock().is_none_or(|at| at.elapsed() < HANGING_AFTER)
+            }
+            WAITING_MAX.. => false,
+        }
     }
 
-    /// Whether the queue still takes the events that are read together with heartbeats. If it does
-    /// not, the links fall silent, so that other nodes give up a node whose upper modules hang.
-    pub(super) fn has_reserve(&self) -> bool {
-        self.backlog.count.load(Ordering::Relaxed) < 2 * WAITING_MAX
-    }
-
-    /// Waits while [`WAITING_MAX`] or more events are queued.
+    /// Waits until [`Self::has_capacity`].
     pub(super) async fn wait_for_capacity(&self) {
         while !self.has_capacity() {
-            let below_limit = self.backlog.below_limit.notified();
+            let moved = self.backlog.moved.notified();
             if !self.has_capacity() {
-                below_limit.await;
+                moved.await;
             }
         }
     }
@@ -191,9 +220,8 @@ impl ClusterEvents {
         if let ClusterEvent::Delivery { ack_duty, .. } = &mut event {
             ack_duty.event = self.backlog.current.load(Ordering::Relaxed);
         }
-        let before = self.backlog.count.fetch_sub(1, Ordering::Relaxed);
-        if before == WAITING_MAX {
-            self.backlog.below_limit.notify_waiters();
+        if self.backlog.count.fetch_sub(1, Ordering::Relaxed) >= LONG_QUEUE_MIN {
+            self.backlog.note_move();
         }
         event
     }
@@ -208,5 +236,50 @@ impl ClusterEvents {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use tokio::time::advance;
+
+    use super::*;
+
+    fn queue(sender: &ClusterEventSender, count: usize) {
+        (0..count).for_each(|_| sender.send(ClusterEvent::Rows(Vec::new())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_stops_for_hanging_modules_but_not_for_slow_ones() {
+        let (sender, mut events) = ClusterEventSender::new();
+        queue(&sender, LONG_QUEUE_MIN - 1);
+        advance(2 * HANGING_AFTER).await;
+        assert!(sender.has_capacity(), "the queue is short");
+        queue(&sender, LONG_QUEUE_MIN);
+        for _ in 0..4 {
+            advance(HANGING_AFTER / 2).await;
+            assert!(sender.has_capacity(), "the modules are only slow");
+            events.next().await.expect("an event");
+        }
+        advance(HANGING_AFTER).await;
+        let mut reader = pin!(sender.wait_for_capacity());
+        assert!((&mut reader).now_or_never().is_none(), "the modules hang");
+        events.next().await.expect("an event");
+        assert!(reader.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_stops_while_the_queue_is_full() {
+        let (sender, mut events) = ClusterEventSender::new();
+        queue(&sender, WAITING_MAX + 1);
+        let mut reader = pin!(sender.wait_for_capacity());
+        for _ in 0..2 {
+            assert!((&mut reader).now_or_never().is_none());
+            events.next().await.expect("an event");
+        }
+        assert!(reader.now_or_never().is_some());
     }
 }

@@ -295,28 +295,24 @@ async fn barrier_waits_for_a_stalled_member_until_it_is_lost() {
 }
 
 #[tokio::test]
-async fn node_with_a_full_queue_of_events_still_hears_its_links() {
+async fn busy_node_keeps_its_links_and_gets_answers_behind_a_burst() {
+    const BURST: usize = 20_000;
     let [a, b] = start([Protocol::V6; 2]).await;
-    let wait_until = async |is_reached: &dyn Fn() -> bool| {
-        while !is_reached() {
-            task::yield_now().await;
-        }
-    };
     let arrival = || b.cluster.members().get(a.id()).map(|member| member.arrival);
     let first_arrival = arrival();
     b.is_running.send_replace(false);
-    (0..8_500).for_each(|_| a.cluster.deliver(b.id(), Bytes::from_static(b"text")));
-    in_time(wait_until(&|| !b.cluster.events.has_capacity())).await;
-    // each row needs a read of its own, so that all together outlast the silence that closes a link
-    for number in 1..=10 {
-        let jid = format!("juliet@im/{number}").into();
-        let row = SessionRow { jid, priority: None, flags: 0, bound: 1 };
-        a.cluster.put_row(number as u64, EphemeralRow::Session(row));
-        in_time(wait_until(&|| b.cluster.tables().sessions.len() == number)).await;
-    }
+    (0..BURST).for_each(|_| a.cluster.deliver(b.id(), Bytes::from_static(b"text")));
+    in_time(async {
+        while a.cluster.undelivered() > 0 {
+            task::yield_now().await;
+        }
+    })
+    .await;
+    let answer = in_time(b.cluster.call(NAME, a.id(), &String::new())).await;
+    assert_eq!((answer, b.handled()), (Ok("n1".to_owned()), 0));
     b.is_running.send_replace(true);
     in_time(a.cluster.barrier()).await;
-    assert_eq!((b.handled(), arrival()), (8_500, first_arrival));
+    assert_eq!((b.handled(), arrival()), (BURST, first_arrival));
 }
 
 #[tokio::test]
