@@ -4,7 +4,7 @@
 //! A busy node goes on reading from other nodes, and lets this queue grow. Data that waited in the
 //! sockets would hold up heartbeats and answers, and envelopes would become too old to be accepted.
 //! The links would break, and all sessions would have to catch up, which adds to the load. The
-//! senders slow down by themselves, because their barriers wait in this queue.
+//! other nodes slow down their fast clients instead, because their barriers wait in this queue.
 //!
 //! A node stops reading only if the queue is full, or if the upper modules hang. Its links then
 //! fall silent, and the other nodes give it up.
@@ -38,8 +38,8 @@ use crate::node::NodeId;
 ///   them.
 const WAITING_MAX: usize = 262_144;
 
-/// The upper modules count as hanging if this many events wait, and they have taken none for
-/// [`HANGING_AFTER`]. Unmeasured default.
+/// The upper modules count as hanging if at least this many events have waited for
+/// [`HANGING_AFTER`], and none was taken in that time. Unmeasured default.
 const LONG_QUEUE_MIN: usize = 16_384;
 
 /// Unmeasured default, longer than one event takes that concerns all sessions of a busy node.
