@@ -8,8 +8,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::task::TaskSet;
@@ -23,7 +21,7 @@ use crate::core::progress::Progress;
 use crate::handle::Cluster;
 use crate::node::{NodeId, NodeState};
 
-/// The marker. Its deadline is the time until a second one is sent, and doubles with each further one.
+/// The marker. The deadline is that of the first try, and doubles with each further one.
 const MARKER: Service<Progress, Progress> =
     Service::new(100, "barrier", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(1))
@@ -172,20 +170,18 @@ impl Cluster {
     async fn exchange_markers(self: &Arc<Self>, node: NodeId) {
         let mut deadlines = Backoff::new(MARKER.terms.deadline, TIME_MAX);
         let mut deadline = deadlines.next_pause();
-        // The earlier tries go on: behind a busy node's queue, each takes longer than its deadline.
-        let mut tries = FuturesUnordered::new();
         while node != self.me().id && self.members().contains(node) {
             // Each try has a new marker: a node that took the other for lost has withdrawn the
             // envelopes that an earlier marker or answer names.
-            tries.push(async {
+            let exchange = async {
                 let marker = self.progress_for(node);
                 let theirs = self.call(MARKER.deadline(TIME_MAX), node, &marker).await?;
                 self.catch_up_with(node, theirs).await;
                 Ok::<(), CallError>(())
-            });
-            match timeout(deadline, tries.next()).await {
-                Ok(Some(Ok(()))) => return,
-                Ok(_) => sleep(NO_PATH_PAUSE).await,
+            };
+            match timeout(deadline, exchange).await {
+                Ok(Ok(())) => return,
+                Ok(Err(_)) => sleep(NO_PATH_PAUSE).await,
                 Err(_) => deadline = deadlines.next_pause(),
             }
         }

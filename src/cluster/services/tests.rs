@@ -2,25 +2,21 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use jabiru_util::account_queues::AccountQueues;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task;
 use tokio::time::timeout;
 
-use super::transport::{ANSWER_CHANNEL, Message, handle_message};
 use super::{CallError, Codec, Service, VALUE_BYTES_MAX};
 use crate::config::Config;
 use crate::core::core_events::{CoreEvent, LinkOrigin};
 use crate::core::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::core::progress::Progress;
 use crate::driver::{self, ClusterThread};
 use crate::ephemeral_rows::{EphemeralRow, SessionRow};
 use crate::events::ClusterEvent;
@@ -147,7 +143,7 @@ async fn refused_calls_say_why() {
     assert_eq!(a.cluster.call(inflate, old.id(), &()).await, Err(CallError::TooLong));
     let stranger = NodeId::new(9, 9);
     assert_eq!(a.cluster.call(NAME, stranger, &String::new()).await, Err(CallError::Unreachable));
-    assert!(a.cluster.services.requests.unanswered().is_empty());
+    assert!(a.cluster.services.requests.is_idle());
 }
 
 #[tokio::test]
@@ -296,24 +292,6 @@ async fn barrier_waits_for_a_stalled_member_until_it_is_lost() {
     assert!(!barrier.is_finished());
     c.stop().await;
     in_time(barrier).await.expect("no panic");
-}
-
-#[tokio::test]
-async fn barrier_accepts_an_answer_that_comes_after_its_next_try() {
-    let [a, b] = start([Protocol::V6; 2]).await;
-    b.is_running.send_replace(false);
-    let latest_request = || a.cluster.services.requests.unanswered().pop_last();
-    let mut barrier = pin!(a.cluster.barrier_with(b.id()));
-    assert!((&mut barrier).now_or_never().is_none());
-    let number = latest_request().expect("the first marker");
-    while latest_request() == Some(number) {
-        assert!((&mut barrier).now_or_never().is_none());
-        task::yield_now().await;
-    }
-    let body = postcard::to_vec(&Progress::default()).expect("plain").into();
-    let answer = Message { number, body, ..Message::default() }.encode();
-    handle_message(&a.cluster, b.id(), ANSWER_CHANNEL, &answer, true);
-    in_time(barrier).await;
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ use crate::support::shared_bytes;
 /// [`CoreEvent::SendUnacked`].
 const REQUEST_CHANNEL: u8 = 0;
 /// Message type of an answer.
-pub(super) const ANSWER_CHANNEL: u8 = 1;
+const ANSWER_CHANNEL: u8 = 1;
 /// Message type of [`Refusal::TooLong`].
 const TOO_LONG_CHANNEL: u8 = 2;
 /// Message type of any other [`Refusal`].
@@ -202,8 +202,8 @@ impl Requests {
     }
 
     #[cfg(test)]
-    pub(super) fn unanswered(&self) -> std::collections::BTreeSet<u64> {
-        self.waiting.lock().requests.keys().copied().collect()
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.lock().requests.is_empty()
     }
 
     /// Ends requests to nodes that are no longer members; they fail with [`CallError::Lost`].
