@@ -249,10 +249,14 @@ impl Drop for Node {
     }
 }
 
-/// The configuration of a node: Debian's defaults without the limits that would distort a
-/// measurement, which are traffic shapers, the sessions of an account, a queue of 5 new
-/// connections, and time limits that an overloaded node exceeds itself. Passwords are stored as SCRAM keys, as in Jabiru; otherwise each login takes
-/// ejabberd 10 ms. The settings of components equal those in `benches/components.rs`.
+/// The configuration of a node. It has only the modules that the load needs, and none of the limits that
+/// would distort a measurement: traffic shapers, the sessions of an account, a queue of 5 new connections,
+/// and time limits that an overloaded node exceeds itself. Passwords are stored as SCRAM keys, as in Jabiru;
+/// otherwise each login takes ejabberd 10 ms. The settings of components equal those in
+/// `benches/components.rs`.
+///
+/// The cache of contacts needs a key for each contact of each online account. ejabberd empties a full cache,
+/// and its default size is 1,000.
 ///
 /// `ack_timeout` must be finite. Only its timer keeps ejabberd from sending `<r/>` after each stanza.
 fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> String {
@@ -267,7 +271,7 @@ fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> S
          echo.localhost: {{ password: s3cret }} }} }}\n\
          domain_balancing:\n  gw.localhost: {{ type: bare_source, component_number: 12 }}\n\
          auth_password_format: scram\nauth_scram_hash: sha\n\
-         registration_timeout: infinity\nnegotiation_timeout: 600\n\
+         registration_timeout: infinity\nnegotiation_timeout: 600\ncache_size: 100000\n\
          shaper_rules:\n  max_user_sessions: infinity\n  max_user_offline_messages: 5000\n\
          modules:\n  mod_roster: {{}}\n  mod_offline: {{}}\n  mod_ping: {{}}\n\
          \x20 mod_stream_mgmt: {{ ack_timeout: 3600 }}\n  mod_register: {{ ip_access: all }}\n"
