@@ -255,9 +255,6 @@ impl Drop for Node {
 /// otherwise each login takes ejabberd 10 ms. The settings of components equal those in
 /// `benches/components.rs`.
 ///
-/// The cache of contacts needs a key for each contact of each online account. ejabberd empties a full cache,
-/// and its default size is 1,000.
-///
 /// `ack_timeout` must be finite. Only its timer keeps ejabberd from sending `<r/>` after each stanza.
 fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> String {
     format!(
@@ -271,7 +268,7 @@ fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> S
          echo.localhost: {{ password: s3cret }} }} }}\n\
          domain_balancing:\n  gw.localhost: {{ type: bare_source, component_number: 12 }}\n\
          auth_password_format: scram\nauth_scram_hash: sha\n\
-         registration_timeout: infinity\nnegotiation_timeout: 600\ncache_size: 100000\n\
+         registration_timeout: infinity\nnegotiation_timeout: 600\n\
          shaper_rules:\n  max_user_sessions: infinity\n  max_user_offline_messages: 5000\n\
          modules:\n  mod_roster: {{}}\n  mod_offline: {{}}\n  mod_ping: {{}}\n\
          \x20 mod_stream_mgmt: {{ ack_timeout: 3600 }}\n  mod_register: {{ ip_access: all }}\n"

@@ -26,9 +26,7 @@ const SIMULATED_SESSIONS: usize = 20_000;
 /// Each node fills a journal of its archives in this time, and rewrites it.
 const SECONDS: usize = 480;
 
-/// ejabberd's modules for the lists of devices. Without the cache, a login reads each contact's list by SQL.
-pub const PEP: &str = "  mod_disco: {}\n  mod_caps: {}\n  \
-    mod_pubsub: { plugins: [flat, pep], last_item_cache: true }\n";
+pub const PEP: &str = "  mod_disco: {}\n  mod_caps: {}\n  mod_pubsub: { plugins: [flat, pep] }\n";
 
 /// Runs the part `phones`.
 pub fn phones(setup: &Setup, table: &mut Table) {
