@@ -782,7 +782,7 @@ impl ArchiveRouter {
         let conversation =
             ArchivedConversation { account: &account, settings: &settings, with: &contact };
         let arrival = Arrival { conversation, party, message: stanza, context, known };
-        let tail = self.store.tail(&account);
+        let tail = self.store.tail_for_message(&account);
         // the lock covers the delivery too, so sessions get messages in the order of the archive
         let mut locked = tail.lock();
         let id = self.archive(router, &mut locked, arrival, &mut stored).send(router);

@@ -526,8 +526,22 @@ impl ArchiveStore {
         }
     }
 
-    /// The tail of an archive, for a caller that locks it itself. See [`Self::with_tail`].
-    pub(super) fn tail(&self, account: &BareJid) -> Arc<Mutex<Tail>> {
+    /// The tail of an account's archive, for a caller that locks it itself and then adds a message.
+    ///
+    /// [`Self::new_position`] leaves out the records that are far in the future. But a client that knows
+    /// such a message asks only for those behind it, so the tail must then know where its archive ends.
+    /// This is checked for each message, because cluster time can go back after the tail was created.
+    pub(super) fn tail_for_message(&self, account: &BareJid) -> Arc<Mutex<Tail>> {
+        let tail = self.tail(account);
+        let has_future_records = self.storage.log().is_some_and(|log| log.has_future_records());
+        if has_future_records && !tail.lock().is_numbered {
+            self.continue_numbers(account);
+        }
+        tail
+    }
+
+    /// The tail of an archive, which is created if this node has none in memory.
+    fn tail(&self, account: &BareJid) -> Arc<Mutex<Tail>> {
         if let Some(tail) = self.tails.get(account.as_str()) {
             return Arc::clone(&tail);
         }
@@ -541,12 +555,7 @@ impl ArchiveStore {
             let tails_max = TAILS_MAX.max(self.tails.len() + TAILS_MAX / 2);
             self.tails_max.store(tails_max, Ordering::Relaxed);
         }
-        let tail = Arc::clone(&self.tails.entry(account.as_str().into()).or_default());
-        // a client that knows a message from the future asks only for those behind it
-        if self.storage.log().is_some_and(|log| log.has_future_records()) {
-            self.continue_numbers(account);
-        }
-        tail
+        Arc::clone(&self.tails.entry(account.as_str().into()).or_default())
     }
 }
 

@@ -312,6 +312,35 @@ fn resent_message_keeps_the_time_in_its_id_when_cluster_time_goes_back() {
     nodes.list[1].signal("-CONT");
 }
 
+/// The new home node has searched the archive for the resent message, but has not written to it yet.
+#[test]
+fn message_follows_those_of_the_former_home_node_when_cluster_time_goes_back() {
+    simulated!();
+    let mut nodes = Nodes::start(2);
+    let [from, to] = [0, 1].map(|at| users_at_home(&nodes, 1).remove(at));
+    nodes.account(&from, "secret");
+    nodes.account(&to, "secret");
+    let archive = format!("{to}@{DOMAIN}");
+    let mut reader = log_in(&nodes.list[0], &to);
+    let mut writer = log_in(&nodes.list[0], &from);
+    writer.send(chat(&to, UUID, "first").as_bytes());
+    reader.read_until("first</body>");
+    query(&mut reader, &archive);
+    nodes.list[1].kill();
+    nodes.wait_until_side_agrees(&[0]);
+    let mut writer = log_in_after_failed_resumption(&nodes.list[0], &from);
+    writer.send(chat(&to, UUID, "first").as_bytes());
+    query(&mut writer, &format!("{from}@{DOMAIN}"));
+
+    // a node that is alone keeps the cluster's time unless its clock is off by more than an hour
+    nodes.list[0].process().shift_clock(-2 * 3_600_000);
+    // the log notices within a second that its latest records are now in the future
+    sleep(Duration::from_secs(3));
+    writer.send(chat(&to, "2", "second").as_bytes());
+    reader.read_until("second</body>");
+    assert_eq!(texts(&query(&mut reader, &archive)), ["first", "second"]);
+}
+
 /// A message is delivered before it is stored, so a kill can leave a client with an id that no archive has.
 #[test]
 fn client_catches_up_after_a_lost_id_if_the_clock_was_behind_when_its_node_started() {
