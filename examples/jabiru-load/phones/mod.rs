@@ -208,7 +208,7 @@ pub async fn run(target: &Target, options: &Phones) -> anyhow::Result<()> {
         places: RefCell::new(vec![None; target.users]),
         logins: Semaphore::new(target.at_once.max(1)),
         ledger: RefCell::default(),
-        delays: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
+        delays: RefCell::new(Histogram::new_with_max(600_000_000, 3)?),
         counts: RefCell::default(),
         received: Cell::new(0),
     });

@@ -12,13 +12,17 @@
 //! | `report` | Gives the actions and the delays since the previous report. |
 //! | `finish` | Ends the traffic, waits for all devices and messages, and gives the faults of the whole load. |
 
+use std::time::Duration;
+
 use anyhow::{bail, ensure};
 
 use crate::day::read_line;
 use crate::managed::wait_for_missing;
 use crate::phones::{Counts, Crowd};
 use crate::report::Report;
-use crate::sessions::RECONNECT_TIME_MAX;
+
+/// Time limit of the command `wait`.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(900);
 
 /// Runs the commands of the standard input.
 pub(super) async fn run_commands(crowd: &Crowd) -> anyhow::Result<()> {
@@ -39,7 +43,7 @@ pub(super) async fn run_commands(crowd: &Crowd) -> anyhow::Result<()> {
             }
             ["wait"] => {
                 let have_all_moved = |crowd: &Crowd| clients_of_other_servers(crowd) == 0;
-                crowd.wait_for(RECONNECT_TIME_MAX, have_all_moved).await;
+                crowd.wait_for(MOVE_TIME_MAX, have_all_moved).await;
                 report.count("clients", clients_of_other_servers(crowd));
             }
             ["report"] => reported = report_period(crowd, &reported, &mut report),

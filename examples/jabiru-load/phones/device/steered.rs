@@ -12,8 +12,9 @@ use super::{Device, SLEEP_SECONDS};
 use crate::day::next_action;
 use crate::phones::Crowd;
 
-/// How often a device tries to come back before the whole load ends with an error.
-const ATTEMPTS_MAX: u32 = 5;
+/// How often a device tries to come back before the whole load ends with an error. The pauses between so many
+/// attempts add up to five minutes, because an overloaded cluster can refuse logins for minutes.
+const ATTEMPTS_MAX: u32 = 25;
 
 /// The first attempt to come back follows at once. Each further one waits so much longer.
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
