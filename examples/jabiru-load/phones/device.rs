@@ -39,7 +39,7 @@ pub struct Device {
     stream: Stream,
     /// The index of the server of the latest connection, or of the latest attempt at one.
     server: usize,
-    /// The id of the latest message that the device has from its account's archive.
+    /// The id in its account's archive up to which the device has all messages.
     archive_id: Option<String>,
     /// When the present connection was ready for live messages. `None` during a login.
     ready_at: Option<Instant>,
@@ -180,6 +180,9 @@ impl Device {
         if is_resumed {
             self.note_ready();
             self.crowd.counts.borrow_mut().resumptions += 1;
+        } else {
+            // a refused client must not ask for that stream again
+            self.ready_at = None;
         }
         Ok(is_resumed)
     }
@@ -227,7 +230,6 @@ impl Device {
 
     /// Gets the roster and the keys, becomes available, enters the room, and catches up.
     async fn go_online(&mut self) -> anyhow::Result<()> {
-        // live messages change the id meanwhile
         let mut after = self.archive_id.clone();
         for request in stanzas::first_requests() {
             self.stream.send(request);
@@ -288,7 +290,9 @@ impl Device {
         let Some(id) = id_in(message) else { return };
         let result_id = inner_attribute(message, "<result ", "id");
         let archive_id = result_id.or_else(|| inner_attribute(message, "<stanza-id ", "id"));
-        if let Some(archive_id) = archive_id.filter(|_| !is_of_room) {
+        // a live message during a login is ahead of the catching up, which may yet fail
+        let has_earlier_ones = result_id.is_some() || self.ready_at.is_some();
+        if let Some(archive_id) = archive_id.filter(|_| has_earlier_ones && !is_of_room) {
             self.archive_id = Some(archive_id.to_owned());
         }
         // what a resumed stream repeats may have a delay too, but must be in order and come once

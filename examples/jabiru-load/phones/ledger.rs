@@ -72,6 +72,10 @@ impl Entry {
     }
 }
 
+fn id_of(number: usize) -> String {
+    format!("{ID_PREFIX}{number:0ID_DIGITS$}")
+}
+
 /// The id of the message in a stanza, also if that is a carbon or a result from an archive.
 pub fn id_in(stanza: &str) -> Option<&str> {
     let start = memchr::memmem::find(stanza.as_bytes(), ID_PREFIX.as_bytes())?;
@@ -83,7 +87,15 @@ impl Ledger {
     pub fn add(&mut self, entry: Entry) -> String {
         self.missing += entry.readers().count() as u64;
         self.entries.push((entry, Arrivals::default()));
-        format!("{ID_PREFIX}{:0ID_DIGITS$}", self.entries.len() - 1)
+        id_of(self.entries.len() - 1)
+    }
+
+    /// The deliveries that have not happened yet: the id of the message, the message, and the device.
+    pub fn missing_deliveries(&self) -> impl Iterator<Item = (String, Entry, usize)> {
+        self.entries.iter().enumerate().flat_map(|(number, (entry, arrivals))| {
+            let absent = entry.readers().enumerate().filter(|(at, _)| arrivals.any >> at & 1 == 0);
+            absent.map(move |(_, device)| (id_of(number), *entry, device))
+        })
     }
 
     /// Returns the message if it is new to the device.
@@ -146,6 +158,8 @@ mod tests {
             assert_eq!(ledger.note_arrival(id, device, way).is_some(), is_new, "{id} {device}");
         }
         assert_eq!((ledger.missing, ledger.doubled, ledger.overtaken), (1, 1, 1));
+        let missing = ledger.missing_deliveries().map(|(id, _, device)| (id, device));
+        assert_eq!(Vec::from_iter(missing), [(second, 5)]);
     }
 
     #[test]

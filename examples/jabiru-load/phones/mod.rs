@@ -18,7 +18,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 use self::device::{Device, SLEEP_SECONDS};
-use self::ledger::Ledger;
+use self::ledger::{Ledger, Recipient};
 use crate::Target;
 use crate::client::{Dialer, RESPONSE_TIME_MAX};
 use crate::day::{ACTION_NAMES, CHATS_PER_SECOND, OCCUPANTS};
@@ -35,6 +35,9 @@ const WARM_UP: Duration = Duration::from_secs(2);
 
 /// How often the server's memory is read in each period. It rises while a journal is rewritten.
 const MEMORY_SAMPLES: u32 = 6;
+
+/// So many missing deliveries are printed, to help find the cause.
+const PRINTED_LOSSES_MAX: usize = 100;
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
@@ -184,6 +187,16 @@ impl Crowd {
 
     fn report_faults(&self, report: &mut Report) {
         let ledger = self.ledger.borrow();
+        for (id, entry, device) in ledger.missing_deliveries().take(PRINTED_LOSSES_MAX) {
+            let kind = if entry.due.is_some() { "text" } else { "receipt or marker" };
+            let to = match entry.recipient {
+                Recipient::Account(account) => self.dialer.jid(account * DEVICES),
+                Recipient::Room(room) => self.room(room),
+            };
+            let to = to.split_once('/').map_or(to.as_str(), |(bare, _)| bare);
+            let [device, from] = [device, entry.sender].map(|number| self.dialer.jid(number));
+            eprintln!("{device} has not got the {kind} {id} from {from} to {to}");
+        }
         report.count("lost", ledger.missing);
         report.count("doubled", ledger.doubled);
         report.count("texts_after_carbon", ledger.texts_after_carbon);

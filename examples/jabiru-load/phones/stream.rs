@@ -102,10 +102,11 @@ impl Stream {
 
     /// The messages that a device sends again on a new stream, if this one cannot be resumed.
     pub fn take_unacknowledged_messages(&mut self) -> Vec<String> {
-        self.unacknowledged.drain(..).filter(|stanza| stanza.starts_with("<message")).collect()
+        self.unacknowledged.drain(..).filter(|stanza| is_message(stanza)).collect()
     }
 
     /// Logs out, and waits until the server has ended the session. Stanzas that still come are not read.
+    /// Fails if the connection ends in another way while messages are unacknowledged: they may be lost.
     pub async fn close(&mut self) -> anyhow::Result<()> {
         self.acknowledge();
         self.output += "</stream:stream>";
@@ -113,7 +114,11 @@ impl Stream {
         self.flush().await?;
         let mut client = self.client.take().context("no connection")?;
         while client.read().await.is_ok() {}
-        // the server has handled them before the end of the stream
+        let rest = String::from_utf8_lossy(&client.buffer);
+        // the server handles all that the client has sent before it ends the stream
+        let is_handled = rest.contains("</stream:stream>") && !rest.contains("<stream:error");
+        let has_messages = self.unacknowledged.iter().any(|stanza| is_message(stanza));
+        ensure!(is_handled || !has_messages, "the connection has failed during the logout");
         self.unacknowledged.clear();
         Ok(())
     }
@@ -162,4 +167,8 @@ impl Stream {
         self.unacknowledged.drain(..new);
         Ok(())
     }
+}
+
+fn is_message(stanza: &str) -> bool {
+    stanza.starts_with("<message")
 }
