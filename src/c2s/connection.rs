@@ -1,5 +1,6 @@
 //! Serves a client's connection from start to end. It first checks the limits for the client's IP
-//! address, then negotiates the stream (`pending_client`), and then runs the session (`stream`).
+//! address, and waits while the node is overloaded. It then negotiates the stream (`pending_client`), and runs
+//! the session (`stream`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,14 +12,18 @@ use jabiru_net::connections::address_limiter::AddressRefusal;
 use jabiru_net::connections::client_address::ClientAddressSource;
 use jabiru_net::connections::handler::ConnectionHandler;
 use jabiru_net::socket::Socket;
+use jabiru_router::intake::Turn;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::log::Instrument;
 use jabiru_util::{debug, debug_span};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
+use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::pending_client::{C2sTransport, PendingClient};
 use crate::stream::C2sStream;
+
+const OVERLOAD: &str = "this node is overloaded: add cores or nodes";
 
 impl ConnectionHandler<C2sTransport> for C2sListener {
     async fn serve(
@@ -42,6 +47,11 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
                         .await;
                 }
             };
+            if let Some(turn) = self.router.intake.turn_for_connection()
+                && !Box::pin(self.is_served_in_time(turn, drain.clone())).await
+            {
+                return self.refused_connections.record("overload", address, &OVERLOAD);
+            }
             // boxed: the memory for the negotiation is released afterwards, so an idle session is small
             let client = PendingClient::new(&self, address, transport);
             let negotiation = Box::pin(client.run(Socket::Plain(tcp), &mut permit, drain.clone()));
@@ -56,6 +66,15 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
 }
 
 impl C2sListener {
+    /// Waits for the turn of a new connection, or for a shutdown. Returns `false` after `negotiation_timeout`.
+    /// The wait does not count towards the negotiation's own limit: a handshake that is cut short is wasted work.
+    async fn is_served_in_time(&self, turn: Turn, mut drain: ShutdownWatch) -> bool {
+        tokio::select! {
+            served = timeout(self.config.negotiation_timeout.get(), turn) => served.is_ok(),
+            () = drain.started() => true,
+        }
+    }
+
     /// Refuses a connection because of the limits for its IP address, and closes it.
     ///
     /// On a STARTTLS listener, the client first gets a stream error with the reason. The error is

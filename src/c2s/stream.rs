@@ -73,7 +73,7 @@ pub struct C2sStream<'a> {
     pub(super) flow_control: ClientFlowControl,
     /// Whether the client has logged in with a temporary password.
     pub(super) has_temporary_password: bool,
-    /// The client's input that waits for the message filter's decision.
+    /// The client's input that waits for its turn, or for the message filter's decision.
     pub(super) undecided: Option<Box<UndecidedInput>>,
 }
 
@@ -175,10 +175,14 @@ impl C2sStream<'_> {
             && !is_leaving;
         let is_suspended = is_cut_off && client.suspend(connection, &drain);
         let Some(bound) = guard.0.take().map(Box::new) else { return };
-        match is_suspended {
-            true if can_send_error => Self::send_farewell(bound.1).await,
-            true => {}
-            false => Self::end_stream(bound, end).await,
+        if !is_suspended {
+            return Self::end_stream(bound, end).await;
+        }
+        let (client, connection) = *bound;
+        // its input may hold a turn, and the farewell can take seconds
+        drop(client);
+        if can_send_error {
+            Self::send_farewell(connection).await;
         }
     }
 
@@ -382,24 +386,28 @@ impl C2sStream<'_> {
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
     ) -> Result<(), C2sStreamEnd> {
-        let is_filtered = self.listener.router.filtering.is_on();
-        if is_filtered {
-            self.process_decided(connection)?;
-            if self.undecided.as_ref().is_some_and(|input| input.has_end()) {
-                return Ok(());
-            }
+        self.process_decided(connection)?;
+        if self.undecided.as_ref().is_some_and(|input| input.has_end()) {
+            return Ok(());
         }
+        let is_filtered = self.listener.router.filtering.is_on();
         let (mut bytes, mut elements, mut stanzas) = (0, 0, 0);
         let result = loop {
             match self.framer.next(&mut connection.buffer) {
                 Ok(None) => break Ok(()),
                 Ok(Some(Frame::Element(raw))) => {
                     (bytes, elements) = (bytes + raw.bytes.len(), elements + 1);
-                    stanzas += u64::from(is_stanza(&raw.bytes));
+                    if is_stanza(&raw.bytes) {
+                        stanzas += 1;
+                        if stanzas == 1 {
+                            self.take_turn();
+                        }
+                    }
                     if stanzas > 0 || raw.name() != "a" {
                         self.login_pause.end(self.session.outbox());
                     }
-                    let raw = if is_filtered { self.hold_if_undecided(raw) } else { Some(raw) };
+                    let may_wait = is_filtered || self.undecided.is_some();
+                    let raw = if may_wait { self.hold_if_undecided(raw) } else { Some(raw) };
                     let Some(raw) = raw else { continue };
                     if let Err(error) = self.process_stanza(raw, Verdict::Allow, connection) {
                         break Err(C2sStreamEnd::Failed(error));

@@ -30,6 +30,7 @@ pub mod external_stanzas;
 pub mod filtering;
 pub mod im;
 pub mod inbound_envelopes;
+pub mod intake;
 pub mod local_router;
 pub mod node_changes;
 pub mod offline;
@@ -86,6 +87,7 @@ use crate::extension::reach::{HookVerdict, Way, empty_subject_for};
 use crate::extension::{CopySide, Modules, RouterHandle};
 use crate::extension_hooks::ExtensionHooks;
 use crate::filtering::Filtering;
+use crate::intake::Intake;
 use crate::local_router::LocalRouter;
 use crate::node_changes::NodeChanges;
 use crate::offline::{OfflineMessages, needs_mailbox};
@@ -139,6 +141,8 @@ pub struct Router {
     pub order: Arc<OrderedRouting>,
     /// Lets messages wait for the decision of the filter.
     pub filtering: Arc<Filtering>,
+    /// Lets clients wait while this node is overloaded.
+    pub intake: Arc<Intake>,
     /// Reacts when nodes join or are lost, and when their rows in the ephemeral tables change.
     pub node_changes: Arc<NodeChanges>,
     /// Reports events to the extensions.
@@ -224,6 +228,7 @@ impl Router {
             receipts: Receipts::new(&this, &modules),
             order: OrderedRouting::new(&this),
             filtering: Filtering::new(&this),
+            intake: Intake::new(&modules.cluster),
             node_changes: NodeChanges::new(&this, &modules),
             hooks: ExtensionHooks::new(&this, &modules),
             this: this.clone(),

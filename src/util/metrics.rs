@@ -307,7 +307,7 @@ const REASONS: &[(&str, &[&str])] = &[
     ),
     (
         CLIENTS_REFUSED,
-        &["connections", "attempts", "blocked", "untrusted", "no-proxy-header", "lost"],
+        &["connections", "attempts", "blocked", "untrusted", "no-proxy-header", "lost", "overload"],
     ),
     (
         LOGINS_FAILED,

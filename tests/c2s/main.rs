@@ -18,6 +18,7 @@ mod flow_control;
 mod http_upload;
 mod invitations;
 mod memory;
+mod overload;
 mod registration;
 mod sessions;
 mod stream_management;

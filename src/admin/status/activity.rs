@@ -120,7 +120,7 @@ impl Admin {
 
 /// Returns the name of each work queue on this node, with the number of unfinished items in that
 /// queue.
-pub(crate) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 5] {
+pub(crate) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 6] {
     let UnfinishedWork {
         accounts,
         offline_deliveries,
@@ -134,6 +134,7 @@ pub(crate) fn queue_lengths(admin: &Admin) -> [(&'static str, usize); 5] {
         ("other nodes", unacknowledged_envelopes),
         ("other servers", links),
         ("chat rooms", chat_rooms),
+        ("clients", admin.router.intake.waiting_count()),
     ]
 }
 

@@ -1,5 +1,5 @@
 //! Flow control for clients. The server stops reading from a client while the account exceeds its rate limit,
-//! or while other nodes or the filter have not processed the client's stanzas. It reads slowly while the
+//! or while too many of the client's stanzas wait here or at other nodes. It reads slowly while the
 //! recipients' queues are full, or the cluster lags. Unread data waits in the kernel, and writing goes on.
 
 use std::sync::Arc;

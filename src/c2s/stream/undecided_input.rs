@@ -1,5 +1,5 @@
-//! Queues a client's input while a message waits for the filter's decision. The elements after that message
-//! wait too.
+//! Queues a client's input while a message waits for the filter's decision, or while stanzas wait for their
+//! [turn](jabiru_router::intake) at an overloaded node. The elements that follow wait too.
 //!
 //! The waiting input is not counted yet (XEP-0198), as if it were still in the socket. If the client resumes
 //! its stream, at any node, it sends this input again, and the queue is dropped. Otherwise the input is
@@ -13,6 +13,7 @@ use jabiru_accounts::guests::is_guest;
 use jabiru_net::connection::StreamConnection;
 use jabiru_router::filtering::decision::{Decision, MessageOrigin, Refusal};
 use jabiru_router::filtering::queue::DecisionQueue;
+use jabiru_router::intake::Turn;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
@@ -22,13 +23,15 @@ use tokio::time::{Sleep, sleep};
 use crate::stream::stream_management::ACK_DELAY_MAX;
 use crate::stream::{C2sStream, C2sStreamEnd};
 
-/// While this many bytes wait for the filter, the server does not read from the client. Unmeasured default.
+/// While this many bytes wait, the server does not read from the client. Unmeasured default.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The client's elements that wait for the filter. A stream has this value only while some elements wait.
+/// The client's elements that wait. A stream has this value only while some elements wait.
 #[derive(Default)]
 pub(crate) struct UndecidedInput {
     queue: DecisionQueue<Raw>,
+    /// While this is set, no element leaves the queue.
+    turn: Option<Turn>,
     /// Fires when a queued `<r/>` of the client must be answered. `None` if no queued `<r/>` is unanswered.
     ack_timer: Option<Pin<Box<Sleep>>>,
     /// Set if the stream or the connection has ended after the waiting elements.
@@ -38,7 +41,8 @@ pub(crate) struct UndecidedInput {
 impl UndecidedInput {
     /// Ready when [`C2sStream::process_decided`] has something to do.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.queue.poll_decided(cx).is_ready() {
+        self.turn.take_if(|turn| turn.as_mut().poll(cx).is_ready());
+        if self.queue.poll_decided(cx).is_ready() && self.turn.is_none() {
             return Poll::Ready(());
         }
         self.ack_timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(cx))
@@ -55,7 +59,16 @@ impl UndecidedInput {
 }
 
 impl C2sStream<'_> {
-    /// Queues `raw` and returns `None` if it must wait for the filter. Otherwise returns `raw`.
+    /// Takes a turn for the stanzas that were just read, unless earlier ones still wait for a turn.
+    pub(super) fn take_turn(&mut self) {
+        if self.undecided.as_ref().is_none_or(|input| input.turn.is_none())
+            && let Some(turn) = self.listener.router.intake.turn_for_stanzas()
+        {
+            self.undecided.get_or_insert_default().turn = Some(turn);
+        }
+    }
+
+    /// Queues `raw` and returns `None` if it must wait. Otherwise returns `raw`.
     pub(super) fn hold_if_undecided(&mut self, raw: Raw) -> Option<Raw> {
         let is_managed =
             |name| self.stream_management.is_some() && raw.is(name, STREAM_MANAGEMENT, CLIENT);
@@ -75,7 +88,7 @@ impl C2sStream<'_> {
     }
 
     fn decision(&self, raw: &Raw) -> Option<Decision> {
-        if raw.name() != "message" {
+        if raw.name() != "message" || !self.listener.router.filtering.is_on() {
             return None;
         }
         let mut message = Stanza::receive(raw, CLIENT).ok()?;
@@ -88,7 +101,7 @@ impl C2sStream<'_> {
         self.listener.router.filtering.decision(&message, origin)
     }
 
-    /// Ends the stream by returning `Err(end)`. If elements still wait for the filter, returns `Ok` instead,
+    /// Ends the stream by returning `Err(end)`. If elements still wait, returns `Ok` instead,
     /// and the stream ends once they are handled.
     pub(super) fn end_behind_undecided(&mut self, end: C2sStreamEnd) -> Result<(), C2sStreamEnd> {
         let Some(input) = &mut self.undecided else { return Err(end) };
@@ -96,7 +109,7 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Handles the queued elements that no longer wait for the filter. Fails if the stream has to end.
+    /// Handles the queued elements that need not wait any longer. Fails if the stream has to end.
     pub(super) fn process_decided(
         &mut self,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -110,6 +123,7 @@ impl C2sStream<'_> {
         }
         let mut result = Ok(());
         while result.is_ok()
+            && input.turn.is_none()
             && let Some((raw, verdict)) = input.queue.pop()
         {
             if has_session || self.session.stream.is_moving() || raw.name() == "message" {
@@ -134,7 +148,7 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Whether the messages that wait for the filter must still be routed after the session has ended. They
+    /// Whether the messages that wait must still be routed after the session has ended. They
     /// are dropped if the client will repeat them after a resumption, or if its account is banned or removed.
     fn outlasts_session(&self, input: &UndecidedInput) -> bool {
         let is_closed = matches!(input.end, Some(C2sStreamEnd::Closed));
@@ -144,7 +158,7 @@ impl C2sStream<'_> {
                 || self.listener.accounts.may_be_used(&account) != Ok(false))
     }
 
-    /// Handles the elements that still wait for the filter when the server ends the stream. Returns whether
+    /// Handles the elements that still wait when the server ends the stream. Returns whether
     /// all were handled.
     pub(super) async fn finish_undecided(
         &mut self,
