@@ -147,17 +147,19 @@ impl C2sStream<'_> {
 
     /// Suspends the stream so that the client can resume it, or else ends it.
     ///
-    /// Only a stream with resumption enabled is suspended, and only in these cases:
+    /// A stream is suspended only if it has resumption enabled, the client has not closed it, and:
     ///
-    /// - The connection was lost, or the client closed it without closing the stream.
-    /// - The client is already asking to resume the stream on another connection.
-    /// - Too much data is queued for the client.
+    /// - the connection was lost, or the client closed it; or
+    /// - the client is already asking to resume the stream on another connection; or
+    /// - too much data is queued for the client.
     async fn suspend_or_end(
         mut guard: C2sStreamGuard<'_>,
         end: C2sStreamEnd,
         drain: ShutdownWatch,
     ) {
         let Some((client, connection)) = &mut guard.0 else { return };
+        client.skip_turn();
+        let has_closed = client.undecided.as_ref().is_some_and(|input| input.is_closed());
         let is_cut_off = matches!(
             end,
             C2sStreamEnd::ConnectionClosed
@@ -173,16 +175,12 @@ impl C2sStream<'_> {
         let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
             && connection.is_between_items()
             && !is_leaving;
-        let is_suspended = is_cut_off && client.suspend(connection, &drain);
+        let is_suspended = is_cut_off && !has_closed && client.suspend(connection, &drain);
         let Some(bound) = guard.0.take().map(Box::new) else { return };
-        if !is_suspended {
-            return Self::end_stream(bound, end).await;
-        }
-        let (client, connection) = *bound;
-        // its input may hold a turn, and the farewell can take seconds
-        drop(client);
-        if can_send_error {
-            Self::send_farewell(connection).await;
+        match is_suspended {
+            true if can_send_error => Self::send_farewell(bound.1).await,
+            true => {}
+            false => Self::end_stream(bound, end).await,
         }
     }
 
@@ -336,6 +334,7 @@ impl C2sStream<'_> {
                 // `confirm_ownership` waits for it too
                 takeover.set(wait_for_takeover(None));
                 is_resumable = false;
+                self.skip_turn();
                 if let Err(end) = Box::pin(self.confirm_ownership(connection)).await {
                     return end;
                 }

@@ -3,9 +3,10 @@
 //! Otherwise an overloaded node would read all input at once. Its queues would grow until requests between
 //! nodes time out and resumptions are refused, and the logins that follow would add to the load.
 //!
-//! A new connection needs a *turn*, and so do the stanzas of each read from a client. The node has a fixed number
-//! of turns. It gets used ones back when it has handled the events of the cluster and the tasks that were waiting
-//! at the time of their use. So clients wait only while the node is behind, in the order in which they came.
+//! A new connection needs a *turn*, and so do the stanzas that the node has read from a client. The node has a
+//! fixed number of turns. Whenever a batch of them is used up, the node waits until it has handled the cluster
+//! events and tasks that are queued at that moment, and then frees the batch. So clients wait only while the node
+//! has a backlog, and in the order in which they came.
 //!
 //! Only the node's own queues count, so that a node that hangs does not stop the clients of the others.
 //! [`crate::cluster_lag`] slows fast senders for the sake of other nodes.
@@ -22,16 +23,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-/// Used turns come back in batches, and a node has two batches of turns. This is the size of a batch for each
-/// thread of the runtime. A larger value would make the node's queues longer while it is overloaded.
+/// The number of turns in a batch, for each thread of the runtime. A node has two batches. A larger value would
+/// make its queues longer while it is overloaded.
 const BATCH_PER_THREAD: usize = 16;
 
 /// The smallest size of a batch. With fewer turns at a time, fewer stanzas would share a write to another node.
 /// Unmeasured default.
 const BATCH_MIN: usize = 32;
 
-/// How long a batch waits at most for the runtime's tasks. Other nodes, servers and components need no turns, and
-/// must not keep the clients waiting for ever. Unmeasured default.
+/// Time limit of the wait for the runtime's queued tasks. Traffic from other nodes, servers and components needs no
+/// turns, so it could otherwise keep that queue long, and the clients waiting, for ever. Unmeasured default.
 const TASKS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Ends when it is a client's turn. Its owner must keep polling it or drop it: otherwise it withholds a turn from
@@ -111,8 +112,8 @@ impl Intake {
             sleep(Duration::from_secs(1)).await;
         }
         self.cluster.barrier_with(self.cluster.me().id).await;
-        // Tokio puts the tasks for which a thread's queue has no room into a global queue, which this task can
-        // have overtaken
+        // Wait until Tokio's global queue is short. It has the tasks for which a thread's own queue had no room,
+        // and the barrier does not wait for those.
         let tasks = async {
             while Handle::current().metrics().global_queue_depth() > self.batch {
                 yield_now().await;

@@ -13,7 +13,7 @@ const SM: &str = "xmlns='urn:xmpp:sm:3'";
 /// Far more reads than a node has turns.
 const READS_MAX: usize = 10_000;
 
-/// One node that can be made to fall behind, with Romeo and Juliet online.
+/// A node that can be made to fall behind, with Romeo and Juliet online.
 struct Scene {
     nodes: Nodes,
     rule: PathBuf,
@@ -37,13 +37,16 @@ fn online(node: &Node, user: &str) -> Raw {
 }
 
 impl Scene {
-    fn start() -> Self {
-        let mut nodes = Nodes::prepare(1, "[c2s.per_account]\nstanzas_per_second_max = 0\n");
+    /// Starts `count` nodes. Only the first has clients, and can fall behind.
+    fn start(count: usize) -> Self {
+        let mut nodes = Nodes::prepare(count, "[c2s.per_account]\nstanzas_per_second_max = 0\n");
         let rule = nodes.folder.path().join("fault");
-        let node = &mut nodes.list[0];
-        node.placement.set("JABIRU_FAULT", &format!("turns:@{}", rule.display()));
-        node.configure("[c2s]\n", "[c2s]\nrequire_tls = false\n");
-        node.start();
+        nodes.list[0].placement.set("JABIRU_FAULT", &format!("turns:@{}", rule.display()));
+        for node in &mut nodes.list {
+            node.configure("[c2s]\n", "[c2s]\nrequire_tls = false\n");
+            node.start();
+        }
+        nodes.wait_until_all_agree();
         for user in ["romeo", "juliet", "nurse"] {
             nodes.account(user, "secret");
         }
@@ -91,7 +94,7 @@ impl Scene {
 #[test]
 fn stanzas_wait_unconfirmed_while_the_node_is_behind_and_then_arrive_in_order() {
     simulated!();
-    let mut scene = Scene::start();
+    let mut scene = Scene::start(1);
     let first_waiting = scene.use_all_turns();
     let mut expected = Vec::from_iter((0..=first_waiting).map(|number| format!("m{number}")));
     // more than the node reads ahead
@@ -114,7 +117,7 @@ fn stanzas_wait_unconfirmed_while_the_node_is_behind_and_then_arrive_in_order() 
 #[test]
 fn messages_that_wait_outlive_their_connection_and_their_session() {
     simulated!();
-    let mut scene = Scene::start();
+    let mut scene = Scene::start(1);
     let mut nurse = online(scene.node(), "nurse");
     let first_waiting = scene.use_all_turns();
     nurse.send(text("farewell").as_bytes());
@@ -131,9 +134,42 @@ fn messages_that_wait_outlive_their_connection_and_their_session() {
 }
 
 #[test]
+fn stopping_node_routes_the_waiting_message_of_a_client_that_has_logged_out() {
+    simulated!();
+    let mut scene = Scene::start(2);
+    let mut nurse = online(scene.node(), "nurse");
+    nurse.send(format!("<enable {SM} resume='true'/>").as_bytes());
+    nurse.read_until("<enabled");
+    scene.use_all_turns();
+    nurse.send((text("farewell") + "</stream:stream>").as_bytes());
+    wait_for("her text waits", || waiting_count(scene.node()) == 2);
+    scene.juliet.send(b"</stream:stream>");
+    scene.juliet.read_until_closed();
+
+    scene.nodes.list[0].stop();
+    scene.juliet = online(&scene.nodes.list[1], "juliet");
+    scene.juliet.send(b"<presence/>");
+    scene.juliet.read_until("id='farewell'");
+}
+
+#[test]
+fn acknowledgement_with_the_prefix_of_a_stanza_does_not_keep_a_session() {
+    simulated!();
+    let mut scene = Scene::start(1);
+    let mut nurse = online(scene.node(), "nurse");
+    nurse.send(format!("<enable {SM}/>").as_bytes());
+    nurse.read_until("<enabled");
+    scene.use_all_turns();
+    nurse.send(b"<iq:a xmlns:iq='urn:xmpp:sm:3' h='0'/></stream:stream>");
+    wait_for("it waits", || waiting_count(scene.node()) == 2);
+    scene.catch_up();
+    nurse.read_until("</stream:stream>");
+}
+
+#[test]
 fn new_connection_waits_for_a_limited_time() {
     simulated!();
-    let mut scene = Scene::start();
+    let mut scene = Scene::start(1);
     scene.use_all_turns();
     let mut first = Raw::plain(scene.node());
     wait_for("the connection waits", || waiting_count(scene.node()) == 2);

@@ -16,6 +16,7 @@ use tokio::time::sleep_until;
 
 use crate::listener::C2sListener;
 use crate::stream::C2sStream;
+use crate::stream::stream_management::ACK_DELAY_MAX;
 
 /// Counts what the server reads from one client, to decide when it must pause reading.
 #[derive(Debug, Default)]
@@ -61,9 +62,11 @@ impl C2sStream<'_> {
         let backpressure = &self.flow_control.backpressure;
         let must_pause = backpressure.must_pause()
             || backpressure.has_used_share(self.listener.cluster_lag.get())
-            || self.undecided.as_ref().is_some_and(|input| input.is_full())
             || is_congested();
         let next_check = must_pause.then(|| Instant::now() + THROTTLE_CHECK_INTERVAL);
+        // the stream is woken when this queue moves, so it need not look often
+        let is_full = self.undecided.as_ref().is_some_and(|input| input.is_full());
+        let next_check = next_check.max(is_full.then(|| Instant::now() + ACK_DELAY_MAX));
         let next_allowed =
             self.flow_control.meter.as_ref().and_then(|meter| meter.next_allowed_at());
         let until = next_check.max(next_allowed);

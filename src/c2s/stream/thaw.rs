@@ -45,8 +45,8 @@ async fn is_abandoned(connection: &mut StreamConnection<DeliveryToken>) -> bool 
 }
 
 /// Writes the outbox of `session` to `connection` until the connection has an event. Messages that have
-/// waited in the outbox during a standstill first get a `<delay/>`. The end of a wait of `undecided` is
-/// reported as `ConnectionEvent::Read`.
+/// waited in the outbox during a standstill first get a `<delay/>`. The result is
+/// also `ConnectionEvent::Read` when there is something to do for the `undecided` input.
 pub(super) fn next_event<'a>(
     connection: &'a mut StreamConnection<DeliveryToken>,
     session: &'a BoundSession,

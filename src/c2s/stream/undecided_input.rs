@@ -1,9 +1,9 @@
 //! Queues a client's input while a message waits for the filter's decision, or while stanzas wait for their
 //! [turn](jabiru_router::intake) at an overloaded node. The elements that follow wait too.
 //!
-//! The waiting input is not counted yet (XEP-0198), as if it were still in the socket. If the client resumes
-//! its stream, at any node, it sends this input again, and the queue is dropped. Otherwise the input is
-//! handled before the stream ends.
+//! The waiting input is not counted yet (XEP-0198), as if it were still in the socket. If the client can resume
+//! its stream, it sends this input again, so the queue is dropped with the connection. Otherwise the input is
+//! handled before the stream ends; if the server has ended the session, only the messages are.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -42,7 +42,8 @@ impl UndecidedInput {
     /// Ready when [`C2sStream::process_decided`] has something to do.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.turn.take_if(|turn| turn.as_mut().poll(cx).is_ready());
-        if self.queue.poll_decided(cx).is_ready() && self.turn.is_none() {
+        let is_decided = self.queue.poll_decided(cx).is_ready() || self.queue.is_empty();
+        if is_decided && self.turn.is_none() {
             return Poll::Ready(());
         }
         self.ack_timer.as_mut().map_or(Poll::Pending, |timer| timer.as_mut().poll(cx))
@@ -53,18 +54,33 @@ impl UndecidedInput {
         self.end.is_some()
     }
 
+    /// Whether the client has closed its stream after the waiting elements, and so will not repeat them.
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.end, Some(C2sStreamEnd::Closed))
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.queue.bytes() >= BYTES_MAX
     }
 }
 
 impl C2sStream<'_> {
-    /// Takes a turn for the stanzas that were just read, unless earlier ones still wait for a turn.
+    /// Takes a turn for the stanzas that were just read. If earlier stanzas still wait for one, the new ones
+    /// share it. The last stanzas of a client that was sent to another node need none, because it is leaving.
     pub(super) fn take_turn(&mut self) {
         if self.undecided.as_ref().is_none_or(|input| input.turn.is_none())
             && let Some(turn) = self.listener.router.intake.turn_for_stanzas()
+            && !self.session.stream.is_moving()
         {
             self.undecided.get_or_insert_default().turn = Some(turn);
+        }
+    }
+
+    /// Lets the waiting input do without its turn. Call this before the stream waits for something else: a turn
+    /// that is not polled is withheld from all other clients.
+    pub(super) fn skip_turn(&mut self) {
+        if let Some(input) = &mut self.undecided {
+            input.turn = None;
         }
     }
 
@@ -151,9 +167,8 @@ impl C2sStream<'_> {
     /// Whether the messages that wait must still be routed after the session has ended. They
     /// are dropped if the client will repeat them after a resumption, or if its account is banned or removed.
     fn outlasts_session(&self, input: &UndecidedInput) -> bool {
-        let is_closed = matches!(input.end, Some(C2sStreamEnd::Closed));
         let account = self.session.jid.bare();
-        (is_closed || self.session.mirror().is_none())
+        (input.is_closed() || self.session.mirror().is_none())
             && (is_guest(account.as_str())
                 || self.listener.accounts.may_be_used(&account) != Ok(false))
     }
