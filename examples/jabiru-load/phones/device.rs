@@ -203,6 +203,10 @@ impl Device {
             }
             Action::LogInAnew => {
                 self.stream.close().await?;
+                // a steered device comes back and repeats them; in any other load they count as missing
+                let must_repeat = self.crowd.options.steered.is_some()
+                    && self.stream.has_unacknowledged_messages();
+                ensure!(!must_repeat, "the connection has failed during the logout");
                 self.crowd.places.borrow_mut()[self.number] = None;
                 sleep_until(Instant::now() + self.draw_time(AWAY_SECONDS)).await;
                 return self.log_in_anew().await;

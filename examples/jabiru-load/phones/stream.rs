@@ -105,8 +105,12 @@ impl Stream {
         self.unacknowledged.drain(..).filter(|stanza| is_message(stanza)).collect()
     }
 
+    pub fn has_unacknowledged_messages(&self) -> bool {
+        self.unacknowledged.iter().any(|stanza| is_message(stanza))
+    }
+
     /// Logs out, and waits until the server has ended the session. Stanzas that still come are not read.
-    /// Fails if the connection ends in another way while messages are unacknowledged: they may be lost.
+    /// If the connection ends in another way, the unacknowledged stanzas are kept, because they may be lost.
     pub async fn close(&mut self) -> anyhow::Result<()> {
         self.acknowledge();
         self.output += "</stream:stream>";
@@ -116,10 +120,9 @@ impl Stream {
         while client.read().await.is_ok() {}
         let rest = String::from_utf8_lossy(&client.buffer);
         // the server handles all that the client has sent before it ends the stream
-        let is_handled = rest.contains("</stream:stream>") && !rest.contains("<stream:error");
-        let has_messages = self.unacknowledged.iter().any(|stanza| is_message(stanza));
-        ensure!(is_handled || !has_messages, "the connection has failed during the logout");
-        self.unacknowledged.clear();
+        if rest.contains("</stream:stream>") && !rest.contains("<stream:error") {
+            self.unacknowledged.clear();
+        }
         Ok(())
     }
 
