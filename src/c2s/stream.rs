@@ -147,9 +147,9 @@ impl C2sStream<'_> {
 
     /// Suspends the stream so that the client can resume it, or else ends it.
     ///
-    /// A stream is suspended only if it has resumption enabled, the client has not closed it, and:
+    /// A stream is suspended only if it has resumption enabled, the client has not sent its closing tag, and:
     ///
-    /// - the connection was lost, or the client closed it; or
+    /// - the connection was lost or closed; or
     /// - the client is already asking to resume the stream on another connection; or
     /// - too much data is queued for the client.
     async fn suspend_or_end(

@@ -1,4 +1,4 @@
-//! A node that is behind lets new input and new connections wait, and loses none of that input.
+//! A node that is behind lets new input and new connections wait, and loses none of the waiting messages.
 
 use std::path::PathBuf;
 
